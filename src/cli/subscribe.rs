@@ -102,7 +102,7 @@ fn from(text: &str) -> Result<(Option<u32>, Begin), String> {
 /// The `--consistency` flag, shared by the commands that read messages.
 #[derive(Debug, Clone, Copy, Args)]
 pub(super) struct ConsistencyArg {
-    /// Read consistency. `local` reads from a replica, even without a leader or quorum, and reports how stale it is
+    /// Read consistency. `local` reads from a replica or a mirror, even without a leader, a quorum or a link, and reports how stale it is
     #[arg(long, value_enum, value_name = "LEVEL", default_value_t = Consistency::Linearizable)]
     consistency: Consistency,
 }
@@ -110,9 +110,9 @@ pub(super) struct ConsistencyArg {
 /// Read consistency level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Consistency {
-    /// Includes every message acknowledged before the read began; needs the leader
+    /// Includes every message acknowledged before the read began; needs the leader, and at a mirror the writer
     Linearizable,
-    /// Like `linearizable`, but fails instead of reading from a mirror
+    /// Like `linearizable`, but the writer itself serves the read
     Writer,
     /// Includes the messages that one replica has applied; may be stale
     Local,

@@ -25,6 +25,10 @@ pub(super) struct StreamJson {
     durability_lowered: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     next_standby: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    owners: Vec<serde_json::Value>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    retained_for: Vec<String>,
     messages: u64,
     bytes: u64,
     shards: Vec<ShardJson>,
@@ -45,6 +49,12 @@ pub(super) fn stream_json(stream: &Stream) -> StreamJson {
         written_in: stream.written_in.clone(),
         durability_lowered: stream.durability_lowered,
         next_standby: stream.next_standby.clone(),
+        owners: stream
+            .owners
+            .iter()
+            .map(|owner| serde_json::json!({ "setting": owner.setting, "user": owner.user, "paused": owner.paused }))
+            .collect(),
+        retained_for: stream.retained_for.clone(),
         messages,
         bytes,
         shards: stream.shards.iter().map(shard_json).collect(),

@@ -209,6 +209,20 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
     for source in &spec.sources {
         pairs.push(("source", source.to_string()));
     }
+    for owner in &stream.owners {
+        let state = if owner.paused {
+            "; PAUSED until the user regains its right, or `mainstem stream adopt`"
+        } else {
+            ""
+        };
+        pairs.push(("owner", format!("{} owns {}{state}", owner.user, owner.setting)));
+    }
+    if !stream.retained_for.is_empty() {
+        pairs.push((
+            "retained for",
+            format!("sources in cluster {}", stream.retained_for.join(", ")),
+        ));
+    }
     for (key, value) in spec.metadata {
         pairs.push(("metadata", format!("{key}={value}")));
     }

@@ -45,6 +45,8 @@ pub enum AlarmKind {
     TierDamaged,
     /// Another copy of this cluster may use the same objects, so none is deleted.
     TierShared,
+    /// A repeating schedule skips its deliveries, because its owner may no longer publish them.
+    SchedulePaused,
 }
 
 impl AlarmKind {
@@ -66,6 +68,7 @@ impl AlarmKind {
         AlarmKind::TierUnavailable,
         AlarmKind::TierDamaged,
         AlarmKind::TierShared,
+        AlarmKind::SchedulePaused,
     ];
 
     /// Returns the name used in metrics, reports and the API.
@@ -87,6 +90,7 @@ impl AlarmKind {
             AlarmKind::TierUnavailable => "tier_unavailable",
             AlarmKind::TierDamaged => "tier_damaged",
             AlarmKind::TierShared => "tier_shared",
+            AlarmKind::SchedulePaused => "schedule_paused",
         }
     }
 
@@ -106,6 +110,7 @@ impl AlarmKind {
             | AlarmKind::TierUnavailable
             | AlarmKind::TierDamaged
             | AlarmKind::TierShared
+            | AlarmKind::SchedulePaused
             | AlarmKind::Removed => false,
         }
     }

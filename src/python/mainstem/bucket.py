@@ -220,7 +220,7 @@ class Bucket:
         return stream.spec.limits.max_age_us
 
     async def get(self, key: str, *, from_writer: bool = False) -> Entry | None:
-        """Returns the current value of a key, or None. With `from_writer`, fails instead of reading from a mirror."""
+        """Returns the current value of a key, or None. With `from_writer`, the bucket's writer serves the read."""
         entry = await self.last_entry(key, from_writer=from_writer)
         return None if entry is None or entry.value is None else entry
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
-from typing import TypedDict
+from typing import Literal, TypedDict
 
 from mainstem.access import ApiKey, is_loopback
 from mainstem.certificates import Certificates, Pem
@@ -21,6 +21,9 @@ DEFAULT_SERVER = "127.0.0.1:7411"
 
 # OpenSSL trusts only the files of a certificate directory that are named after a subject hash.
 _HASHED_NAME = re.compile(r"[0-9a-f]{8}\.\d+")
+
+
+Consistency = Literal["linearizable", "local"]
 
 
 class ConnectionState(str, Enum):
@@ -43,6 +46,11 @@ class ClientSettings(TypedDict, total=False):
     """The namespace of every stream that the client names. Default: `default`."""
     cluster: str
     """A linked cluster to which the servers forward every call. Default: their own cluster."""
+    consistency: Consistency
+    """With `local`, reads work without a quorum, and at a mirror without its writer, but can be stale.
+
+    Default: `linearizable`.
+    """
     key: str | None
     """The API key. Without TLS, it is sent only to loopback addresses."""
     key_file: str | Path | None
@@ -76,6 +84,8 @@ class Config:
     servers: tuple[str, ...]
     namespace: str
     cluster: str
+    consistency: str
+    """The name of a `mainstem.v1.Consistency`."""
     key: ApiKey | None
     insecure_key: bool
     credentials: Certificates | None
@@ -92,6 +102,7 @@ class Config:
         *,
         namespace: str = "",
         cluster: str = "",
+        consistency: Consistency = "linearizable",
         key: str | None = None,
         key_file: str | Path | None = None,
         insecure_key: bool = False,
@@ -116,6 +127,8 @@ class Config:
             raise invalid("tls_cert and tls_key must be given together")
         if not (isinstance(cluster, str) and all("!" <= letter <= "~" for letter in cluster)):
             raise invalid(f"{cluster!r} is not a valid cluster name")
+        if consistency not in ("linearizable", "local"):
+            raise invalid(f"consistency must be 'linearizable' or 'local', not {consistency!r}")
         credentials = None
         if tls or tls_ca is not None or tls_cert is not None or tls_server_name is not None:
             roots = _system_roots() if tls_ca is None else tls_ca
@@ -124,6 +137,7 @@ class Config:
             servers=names,
             namespace=namespace,
             cluster=cluster,
+            consistency=f"CONSISTENCY_{consistency.upper()}",
             key=_api_key(key, key_file),
             insecure_key=insecure_key,
             credentials=credentials,

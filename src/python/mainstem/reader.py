@@ -190,6 +190,7 @@ class Reader(Sequential[StoredMessage]):
             filters=filters_of(filters),
             credit=_CREDIT,
             stop_at_tail=not follow,
+            consistency=connection.config.consistency,
             watch=watch,
             keep_open=True,
         )

@@ -89,7 +89,7 @@ def test_acks_from_a_lost_region_do_not_acknowledge_other_messages(regions: Regi
         if not fetch:
             acked_early.ack()
         survivor.promote_mirror("jobs", force=True)
-        assert [publisher.publish("jobs", job).sequence for job in ("new 1", "new 2")] == [2, 3]
+        assert [publisher.publish("jobs", job).sequence for job in ("new 1", "new 2")] == [100_002, 100_003]
         new = [expect(worker, job, fetch=fetch) for job in ("new 1", "new 2")]
         if fetch:
             acked_early.ack()
@@ -116,7 +116,6 @@ def test_a_watch_and_a_worker_follow_a_diverged_failback(regions: Regions) -> No
             values = {entry.key: entry.value for entry in watch.until_caught_up()}
             for stream in ("jobs", "KV_flags"):
                 us.promote_mirror(stream, force=True)
-            # This value has the same revision as the lost one.
             us.bucket("flags").put("region", "us")
             cli(regions[1].address, "gateway", "resume", "eu")
             until(lambda: [mirror.role for mirror in eu.mirrors()] == ["fenced", "fenced"])

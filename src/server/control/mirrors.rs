@@ -24,21 +24,23 @@ const MAX_ATTEMPTS: usize = 8;
 ///
 /// This cluster reads the sources only after it becomes the stream's writer. Until then, the sources' messages arrive
 /// through the mirror.
-pub fn localize_sources(theirs: &v1::StreamSpec, (other, own): (&str, &str)) -> Vec<v1::StreamSource> {
-    let named = theirs.sources.iter().map(|source| {
-        let cluster = match source.cluster.as_str() {
-            "" => other,
-            cluster if cluster == own => "",
-            cluster => cluster,
-        };
-        v1::StreamSource {
-            cluster: cluster.to_owned(),
-            ..source.clone()
-        }
-    });
+pub fn localize_sources(theirs: &v1::StreamSpec, clusters: (&str, &str)) -> Vec<v1::StreamSource> {
+    let named = theirs.sources.iter().map(|source| localize_source(source, clusters));
     // Drop a source that would refer to the stream itself. This happens when two streams are each other's source.
     let is_other = |source: &v1::StreamSource| !source.cluster.is_empty() || source.stream != theirs.name;
     named.filter(is_other).collect()
+}
+
+pub(crate) fn localize_source(source: &v1::StreamSource, (other, own): (&str, &str)) -> v1::StreamSource {
+    let cluster = match source.cluster.as_str() {
+        "" => other,
+        cluster if cluster == own => "",
+        cluster => cluster,
+    };
+    v1::StreamSource {
+        cluster: cluster.to_owned(),
+        ..source.clone()
+    }
 }
 
 impl StreamAdmin {

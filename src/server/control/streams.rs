@@ -160,6 +160,7 @@ impl StreamAdmin {
                 None => Settings::of(&self.local.view.cluster().unwrap_or_default()).default_replicas,
             };
         }
+        let owners = self.local.view.owners_after(None, &spec, origin.actor.as_ref());
         let outcome = self
             .catalog
             .propose_as(
@@ -167,6 +168,7 @@ impl StreamAdmin {
                 pb::meta_command::Op::CreateStream(pb::CreateStream {
                     stream_id: uuid::Uuid::now_v7().simple().to_string(),
                     spec: Some(spec.clone()),
+                    owners,
                     ..pb::CreateStream::default()
                 }),
             )
@@ -290,7 +292,7 @@ impl StreamAdmin {
         let deadline = tokio::time::Instant::now() + CONFLICT_TIMEOUT;
         let outcome = loop {
             let planned = self
-                .plan_update(&namespace, &requested, paths, (stream_id, expected_revision))
+                .plan_update(&namespace, &requested, paths, (stream_id, expected_revision), &origin)
                 .await;
             let outcome = match planned {
                 Ok(update) => self.propose_update(&origin, update).await?,
@@ -417,6 +419,7 @@ impl StreamAdmin {
         requested: &v1::StreamSpec,
         paths: &[String],
         (stream_id, expected_revision): (&str, Option<u64>),
+        origin: &Origin,
     ) -> Result<pb::UpdateStream, AdminError> {
         // Run a read barrier, because a stale copy of the catalog could map the name to a stream that has since been
         // replaced.
@@ -459,6 +462,10 @@ impl StreamAdmin {
             return Err(AdminError::Invalid(why.to_owned()));
         }
         Ok(pb::UpdateStream {
+            owners: self
+                .local
+                .view
+                .owners_after(Some(&current), &spec, origin.actor.as_ref()),
             inherited: self.override_options(&current, paths),
             standby_change: self.defer_standby(&current, &mut spec, paths),
             namespace: namespace.to_owned(),

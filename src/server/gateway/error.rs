@@ -32,6 +32,8 @@ pub(super) enum CallError {
     Status(String),
     #[error(transparent)]
     Feed(#[from] FeedError),
+    #[error("no cluster writes the stream")]
+    NoWriter,
     #[error("the response contains no stream")]
     MissingStream,
 }

@@ -15,6 +15,7 @@ mod error;
 mod failover;
 mod feed;
 mod forward;
+mod holds;
 mod in_flight;
 mod inbound;
 mod leadership;
@@ -68,7 +69,7 @@ use crate::base::Tasks;
 use crate::base::clock::Clock;
 use crate::broker::Broker;
 use crate::control::Control;
-use crate::control::operations::{LinkError, Links, StandbyNeed};
+use crate::control::operations::{BarrierError, LinkError, Links, StandbyNeed};
 use crate::control::region::RemoteStreams;
 use crate::control::view::StreamView;
 use crate::model::Sequence;
@@ -152,6 +153,7 @@ impl Gateway {
         tasks.spawn("mirrors", self.mirrors.clone().run(tasks.clone(), tasks.token()));
         tasks.spawn("carried users", self.clone().run_user_copies(tasks.token()));
         tasks.spawn("sources", self.sources.clone().run(tasks.clone(), tasks.token()));
+        tasks.spawn_cancellable("holds", self.clone().declare_sources());
         tasks.spawn("copies", self.clone().run_state_exchange(tasks.token()));
         tasks.spawn("failovers", self.clone().run_failovers(tasks.clone(), tasks.token()));
         tasks.spawn("standbys", self.clone().run_confirmations(tasks.clone(), tasks.token()));
@@ -202,6 +204,18 @@ impl Gateway {
 impl Links for Gateway {
     fn status(&self) -> (Vec<(String, v1::GatewayLink)>, Vec<v1::RefusedCaller>) {
         (self.links.status(), self.access.rejected_callers())
+    }
+
+    fn mirror_barrier<'a>(
+        &'a self,
+        stream: &'a StreamView,
+        shards: Vec<u32>,
+    ) -> BoxFuture<'a, Result<(), BarrierError>> {
+        Box::pin(self.mirrors.barrier(stream, shards))
+    }
+
+    fn place_holds<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, ()> {
+        Box::pin(self.declare_sources_of(stream))
     }
 
     fn mirrored(&self) -> Vec<pb::MirroredShard> {

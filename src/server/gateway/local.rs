@@ -86,9 +86,20 @@ impl LocalCluster {
         Ok(pb::FollowFrame {
             floor: at.floor.get(),
             tail: at.tail.get(),
+            messages: at.messages,
             deleted,
             ..pb::FollowFrame::default()
         })
+    }
+
+    /// Returns the role and the shards of this cluster's copy of a stream.
+    pub(super) fn probed_copy(&self, stream: &StreamView) -> pb::ProbedCopy {
+        let latest = self.control.view().stream_by_id(stream.id);
+        let stream = latest.as_deref().unwrap_or(stream);
+        pb::ProbedCopy {
+            writer: stream.lags_behind().unwrap_or_default().to_owned(),
+            shards: stream.shards.len() as u32,
+        }
     }
 
     /// Wraps a protobuf message in a gRPC request that identifies this cluster as the caller.

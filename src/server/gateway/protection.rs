@@ -184,8 +184,8 @@ impl ProtectionReports {
     async fn request(&self, cluster: &str, version: u64) -> Result<pb::ProtectionReport, CallError> {
         let mut client = self.links.client(cluster)?;
         let request = self.local.as_cluster(pb::CompareCopiesRequest {
-            copies: Vec::new(),
             protection_version: Some(version),
+            ..pb::CompareCopiesRequest::default()
         });
         match tokio::time::timeout(RESPONSE_TIMEOUT, client.compare_copies(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner().protection.unwrap_or_default()),
@@ -212,8 +212,8 @@ impl ProtectionReports {
             }
         }
         Ok(pb::CompareCopiesResponse {
-            copies: Vec::new(),
             protection: Some(report),
+            ..pb::CompareCopiesResponse::default()
         })
     }
 

@@ -273,8 +273,7 @@ async fn force_promotion(w: &mut Workload) {
         w.publish_lasting().await;
         Some(SlowWorker::start(w).await)
     };
-    // Any ack can be lost.
-    w.model.restore(&vec![0; mirrored.len()], mirrored);
+    w.model.force_promotion(mirrored);
     use_other_region(w);
     w.read().await;
     w.publish_lasting().await;
@@ -312,8 +311,7 @@ async fn lose_region(w: &mut Workload) {
     for node in 0..w.deployment.home.cluster.nodes.len() {
         w.deployment.home.cluster.kill(node).await;
     }
-    // Any ack can be lost.
-    w.model.restore(&vec![0; mirrored.len()], mirrored);
+    w.model.force_promotion(mirrored);
     if w.case.entry == Entry::OtherRegion {
         swap_regions(w);
     } else {

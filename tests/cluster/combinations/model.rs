@@ -10,6 +10,7 @@ use bytes::Bytes;
 use mainstem::client::{Message, StoredMessage};
 
 use super::case::{Case, Kind};
+use crate::harness::copies::PROMOTION_GAP_MIN;
 
 /// A shard and a sequence.
 pub type Position = (u32, u64);
@@ -253,5 +254,13 @@ impl Model {
             }
         }
         self.tails = restored;
+    }
+
+    /// Returns each shard to the tail of its mirror, and leaves the gap of a forced promotion. Any ack can be lost.
+    pub fn force_promotion(&mut self, mirrored: Vec<u64>) {
+        self.restore(&vec![0; mirrored.len()], mirrored);
+        for tail in &mut self.tails {
+            *tail += PROMOTION_GAP_MIN;
+        }
     }
 }

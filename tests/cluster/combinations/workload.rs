@@ -218,7 +218,8 @@ impl Workload {
     /// Publishes each shard's last message again. The next read fails if the stream has forgotten the message's ID.
     pub async fn repeat_publishes(&mut self) {
         for (shard, tail) in (0u32..).zip(self.model.tails.clone()) {
-            let draft = self.model.log[&(shard, tail - 1)].draft.clone();
+            let (_, last) = self.model.log.range((shard, 0)..(shard, tail)).next_back().unwrap();
+            let draft = last.draft.clone();
             // A Kafka producer can repeat only its own records.
             let can_repeat =
                 self.case.protocol != Protocol::Kafka || self.published.contains(&draft.message.message_id);

@@ -166,7 +166,7 @@ async fn region_without_a_copy_serves_shared_streams_within_the_rights() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lagging_mirror_uses_the_writer_and_serves_reads_in_an_outage() {
+async fn lagging_mirror_uses_the_writer_and_serves_local_reads_in_an_outage() {
     let (eu, us) = regions().await;
     let (there, here) = (eu.client(), us.client());
     let (far, near) = (there.bucket("b"), here.bucket("b"));
@@ -188,7 +188,9 @@ async fn lagging_mirror_uses_the_writer_and_serves_reads_in_an_outage() {
 
     // Conditional writes and pulls also work on a link that does not share names.
     far.delete("k", None).await.unwrap();
-    assert_eq!(value(&near, "k").await.as_deref(), Some("mirrored"));
+    assert_eq!(value(&near, "k").await, None);
+    let mirrored = us.client().with_consistency(v1::Consistency::Local).bucket("b");
+    assert_eq!(value(&mirrored, "k").await.as_deref(), Some("mirrored"));
     us.client().bucket("b").create("k", "latest").await.unwrap();
     let lock = far.lock("lock", LEASE).await.unwrap();
     let attempt = tokio::time::timeout(LEASE / 2, near.try_lock("lock", LEASE, Duration::ZERO));
@@ -200,11 +202,11 @@ async fn lagging_mirror_uses_the_writer_and_serves_reads_in_an_outage() {
     use_from_us(&eu, &us).await;
     assert_eq!(value(&near, "k").await.as_deref(), Some("latest"));
     let local = here.of_cluster("us").unwrap();
-    assert_eq!(value(&local.bucket("b"), "k").await.as_deref(), Some("mirrored"));
     local.create_consumer(JOBS, consumer("local")).await.unwrap();
 
     eu.says("gateway pause us");
-    assert_eq!(value(&near, "k").await.as_deref(), Some("mirrored"));
+    assert_eq!(near.get("k").await.unwrap_err().reason, "CLUSTER_UNREACHABLE");
+    assert_eq!(value(&mirrored, "k").await.as_deref(), Some("mirrored"));
     assert_eq!(
         near.lock("lock", LEASE).await.unwrap_err().reason,
         "CLUSTER_UNREACHABLE"

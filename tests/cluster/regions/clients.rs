@@ -10,6 +10,7 @@ use super::forwarding::{Region, spec};
 use super::mirrors::two_regions;
 use super::{create_mirror, eventually, has_role, rejoin, wait_for_output};
 use crate::harness::TIMEOUT;
+use crate::harness::copies::PROMOTION_GAP_MIN;
 
 const JOBS: &str = "jobs";
 const WORKER: &str = "worker";
@@ -70,7 +71,7 @@ async fn worker_follows_planned_promotions_with_its_acks() {
     assert_eq!(pending(&eu).await, 0);
 }
 
-/// The new writer reuses the sequences of the two lost jobs.
+/// Two jobs never reach the new writer.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_survive_a_lost_region_without_acknowledging_other_messages() {
     let (mut eu, us) = mirrored_jobs().await;
@@ -92,7 +93,7 @@ async fn clients_survive_a_lost_region_without_acknowledging_other_messages() {
     let unanswered = publish("new 1").await;
     promote(&us, "jobs --force --yes").await;
     eu.node.kill9().await;
-    assert_eq!(unanswered.await.unwrap().sequence, Some(2));
+    assert_eq!(unanswered.await.unwrap().sequence, Some(2 + PROMOTION_GAP_MIN));
     publish("new 2").await.await.unwrap();
     let again = expect(&mut worker, "mirrored").await;
     let new = [expect(&mut worker, "new 1").await, expect(&mut worker, "new 2").await];
@@ -148,7 +149,6 @@ async fn watches_reload_after_a_forced_promotion_and_a_rejoin() {
         watches.push((watch, values));
     }
     promote(&us, "KV_flags --force --yes").await;
-    // This value has the same revision as the lost one.
     us.says("kv put flags region us");
     us.says("gateway resume eu");
     has_role(&eu.node, "KV_flags", MirrorRole::Fenced).await;

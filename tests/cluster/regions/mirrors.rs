@@ -295,7 +295,7 @@ async fn waiting_reader_fails_after_forced_promotion() {
     let cursor = reader.cursor().unwrap().clone();
     eu.node.kill9().await;
 
-    let client = us.client();
+    let client = us.client().with_consistency(Consistency::Local);
     let mut reader = client
         .reader("orders")
         .from(Start::Cursor(cursor))

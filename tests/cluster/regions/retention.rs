@@ -118,7 +118,7 @@ async fn mirror_and_source_pause_on_a_full_disk() {
     eu.node.cli_output("stream purge events --keep 2 --yes");
     us.wait_for_messages("events", 0).await;
     assert_eq!(us.read("copy").await, []);
-    assert_eq!(us.read("values").await, [(0, 1, "old".to_owned())]);
+    assert_eq!(us.node.cli_output("sub values --raw -q --consistency local"), "old\n");
     us.node.faults("space unlimited");
     us.wait_for_messages("events", 2).await;
     us.wait_for_messages("copy", 2).await;

@@ -92,3 +92,19 @@ def test_a_hidden_group_reaches_a_further_mirror_and_survives_the_removal_of_the
         run(us, "consumer rm t g --yes")
         run(us, "region failover --from eu --yes --force")
         assert committed(config(us), "g", "t").offset == 3
+
+
+def test_a_consumer_that_is_ahead_of_a_promoted_mirror_skips_no_new_record(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with region("eu") as eu, region("us") as us:
+        link(eu, us)
+        retry(us, "region protect --from eu */*")
+        retry(eu, "stream create t --explicit-shards")
+        retry(us, "stream info t")
+        produce(config(eu), "t", ["old"] * 10)
+        until(lambda: len(read(config(us), "t")) == 10)
+        run(us, "gateway pause eu")
+        position = produce(config(eu), "t", ["lost"] * 10)[-1] + 1
+        run(us, "region failover --from eu --yes --force")
+        produce(config(us), "t", ["new"] * 15)
+        assert [record.value() for record in read(config(us), "t", position)] == [b"new"] * 15

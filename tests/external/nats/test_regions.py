@@ -156,17 +156,18 @@ def test_lost_region_is_retired(regions: tuple[Server, Server], tmp_path: Path, 
     assert "may not" in says(us, "user ls", eu.folder / "admin.key")
 
 
-def test_lost_region_is_one_problem_and_its_gets_are_stale(regions):
+def test_lost_region_is_one_problem_and_its_local_gets_are_stale(regions):
     eu, us = regions
     admin(eu, "kv put state k old")
     until(lambda: "old" in mirrored(us, "KV_state"))
     assert "stale" not in http_call(eu, "GET", "/v1/kv/state/k")
     eu.kill()
-    until(lambda: "may be stale" in says(us, "kv get state k"))
+    until(lambda: "may be stale" in says(us, "kv get state k --consistency local"))
     for key in ("k", "missing"):
-        assert "may be stale" in says(us, f"kv get state {key}")
-        assert "stale" in http_call(us, "GET", f"/v1/kv/state/{key}")
-    assert "CLUSTER_UNREACHABLE" in http_call(us, "GET", "/v1/kv/state/k?consistency=writer")
+        assert "may be stale" in says(us, f"kv get state {key} --consistency local")
+        assert "stale" in http_call(us, "GET", f"/v1/kv/state/{key}?consistency=local")
+    for query in ("", "?consistency=writer"):
+        assert "CLUSTER_UNREACHABLE" in http_call(us, "GET", f"/v1/kv/state/k{query}")
     until(lambda: "region failover --from eu --force" in says(us, "cluster health"))
     assert len(json.loads(says(us, "cluster health --json").split("\nerror")[0])["problems"]) == 1
 

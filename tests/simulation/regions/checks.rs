@@ -24,6 +24,8 @@ pub const NO_SKIP: &str = "every message is delivered";
 pub const DEAD_LETTERS: &str = "dead letters are kept";
 pub const FOLLOWING: &str = "a consumer follows its mirror";
 
+/// The least number of sequences that a forced promotion leaves unused.
+const PROMOTION_GAP_MIN: u64 = 100_000;
 /// Time within which the regions must converge.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(45);
 
@@ -185,7 +187,10 @@ pub fn check_contents(history: &History, stream: &str, stored: &Contents, quaran
         if !history.messages[token].may_be_stored {
             return Err(violation(HONEST_ERRORS, at));
         }
-        if stream == ORDERS && sequence > 1 && !stored.contains_key(&(shard, sequence - 1)) {
+        let previous = stored.range((shard, 0)..(shard, sequence)).next_back();
+        let unused = sequence - previous.map_or(0, |((_, previous), _)| *previous) - 1;
+        let is_promotion_gap = unused >= PROMOTION_GAP_MIN && history.was_split(ORDERS, 0);
+        if stream == ORDERS && unused > 0 && !is_promotion_gap {
             return Err(violation(DENSE, format!("there is a gap before {at}")));
         }
     }

@@ -145,6 +145,7 @@ impl MetaMachine {
                 }),
                 copy_revision: revision,
                 failover_id: 0,
+                holds: Vec::new(),
                 ..pb::StreamRecord::clone(&stream)
             },
         );
@@ -157,6 +158,8 @@ impl MetaMachine {
                 created_us: time_us,
                 failover_id: stream.failover_id,
                 inherited: stream.inherited.clone(),
+                owners: stream.owners.clone(),
+                holds: stream.holds.clone(),
                 state: StreamState::Creating as i32,
                 spec: Some(mirror_spec),
                 map: stream.map.clone(),

@@ -123,6 +123,7 @@ impl MetaMachine {
                 shards,
                 copy: create.copy.clone(),
                 inherited: create.inherited.clone(),
+                owners: create.owners.clone(),
                 shared_with: self.cluster.shared_with(create.copy.as_ref()),
                 ..pb::StreamRecord::default()
             },
@@ -160,11 +161,15 @@ impl MetaMachine {
             None if awaits_standby => stream.settings_revision.wrapping_add(1),
             None => stream.settings_revision,
         };
+        let owners = update.owners.clone().or_else(|| stream.owners.clone());
+        let holds = update.holds.as_ref().map_or(&stream.holds, |new| &new.holds).clone();
         // After a rescue, the shards may have different settings, so even an unchanged spec is applied.
         if spec::difference(old, new).is_none()
             && stream.rescued_revision == 0
             && !changes_level
             && inherited == stream.inherited
+            && owners == stream.owners
+            && holds == stream.holds
             && settings_revision == stream.settings_revision
         {
             return Ok(Commit::Done(MetaOutcome::StreamUpdated(stream)));
@@ -212,7 +217,7 @@ impl MetaMachine {
         }
         self.groups.retarget(sink, &stream, new);
         let (publish_revision, former_subjects) = lose_subjects(&self.cluster, &stream, new);
-        let loosened_revision = if changes_level || cluster.is_some() {
+        let loosened_revision = if changes_level || cluster.is_some() || holds != stream.holds {
             stream.next_revision()
         } else {
             next_loosened_revision(&self.cluster, &stream, old, new)
@@ -229,6 +234,8 @@ impl MetaMachine {
                 lowered_until_us,
                 standby_change,
                 inherited,
+                owners,
+                holds,
                 settings_revision,
                 spec: Some(new.clone()),
                 shards,

@@ -100,7 +100,7 @@ impl Epochs {
         }
     }
 
-    /// Returns the sequences that recoveries have left unused, in ascending order.
+    /// Returns the sequences that recoveries and forced promotions have left unused, in ascending order.
     pub fn gaps(&self) -> impl Iterator<Item = Range<u64>> {
         let recovered = self.0.iter().filter(|epoch| epoch.skipped > 0);
         recovered.map(|epoch| epoch.start..epoch.start + epoch.skipped)
@@ -113,7 +113,7 @@ impl Epochs {
     }
 
     /// Returns how many of these sequences are in a [gap](Self::gaps).
-    pub(super) fn unused_in(&self, sequences: Range<u64>) -> u64 {
+    pub fn unused_in(&self, sequences: Range<u64>) -> u64 {
         let overlap = |gap: Range<u64>| {
             gap.end
                 .min(sequences.end)

@@ -1,4 +1,5 @@
-//! Leaves sequences unused after a recovery, because the lost replicas may have assigned them.
+//! Leaves sequences unused after a recovery or a forced promotion, because the lost replicas or the former writer may have
+//! assigned them.
 //!
 //! Writer epochs protect every position that has a token. The gap protects plain numbers, such as the position of a Kafka
 //! client or the revision in a publish condition.

@@ -14,6 +14,7 @@ mod dedup;
 mod epochs;
 mod expire;
 mod gap;
+mod holds;
 mod ids;
 mod invariants;
 mod lookup;
@@ -38,6 +39,7 @@ use crate::model::{Epoch, GroupId, Revision, Sequence, ShardId, StreamId, TimeUs
 use crate::wire::internal::v1 as pb;
 use consumers::table::ConsumerTable;
 use dedup::Deduplication;
+use holds::Holds;
 use mirror::state::MirrorState;
 use moving::MoveState;
 use publish::rollup::RollupState;
@@ -84,6 +86,7 @@ pub struct ShardMachine {
     consumers: ConsumerTable,
     advisories: AdvisoryQueue,
     sources: SourcePositions,
+    holds: Holds,
     resync: Option<pb::WatchResync>,
     moves: MoveState,
     rollups: RollupState,
@@ -109,6 +112,7 @@ impl ShardMachine {
             consumers: ConsumerTable::default(),
             advisories: AdvisoryQueue::default(),
             sources: SourcePositions::default(),
+            holds: Holds::load(&config, &[]),
             resync: None,
             moves: MoveState::default(),
             rollups: RollupState::default(),
@@ -150,6 +154,7 @@ impl ShardMachine {
             retention: Retention::load(&config, &record),
             schedules: Schedules::load(&record),
             sources: SourcePositions::load(&record.sources),
+            holds: Holds::load(&config, &record.holds),
             resync: record.resync,
             moves: MoveState::load(&record),
             mirror: MirrorState::load(record.epochs),
@@ -347,6 +352,7 @@ impl ShardMachine {
             self.retention.suspend_limits();
         }
         self.switch_consumers(sink, level, did_follow, new_epoch);
+        self.configure_holds();
         if new_epoch.is_some() {
             self.retention.inherit_surplus(&self.store, epoch_start);
         }
@@ -412,6 +418,7 @@ impl ShardMachine {
             given_up: self.moves.aborted,
             epochs: self.mirror.epochs().stored().to_vec(),
             sources: self.source_positions(),
+            holds: self.holds.to_stored(),
             resync: self.resync,
             confirmation: Some(self.confirmation).filter(|state| *state != pb::Confirmation::default()),
             removed_consumers: self.consumers.removed().to_vec(),

@@ -11,6 +11,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio_util::sync::CancellationToken;
 
+use super::schedule_rights::ScheduleRights;
 use crate::Broker;
 use crate::base::clock::{Correction, Expiry};
 use crate::machine::GroupOutcome;
@@ -50,11 +51,13 @@ where
 {
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let schedules = ScheduleRights::default();
     loop {
         tokio::select! {
             () = token.cancelled() => return,
             _ = tick.tick() => {}
         }
+        token.run_until_cancelled(schedules.update_alarms(&broker)).await;
         let Some(expiry) = broker.clock.expiry() else {
             continue;
         };
@@ -67,12 +70,18 @@ where
         let may_age_out = token.run_until_cancelled(catch_up()).await == Some(true);
         due.retain(|shard| may_age_out || has_due_timer(shard, &expiry));
         token
-            .run_until_cancelled(expire_all(&broker, due, &expiry, may_age_out))
+            .run_until_cancelled(expire_all(&broker, &schedules, due, &expiry, may_age_out))
             .await;
     }
 }
 
-async fn expire_all(broker: &Broker, due: Vec<Arc<ShardHandle>>, expiry: &Expiry, may_age_out: bool) {
+async fn expire_all(
+    broker: &Broker,
+    schedules: &ScheduleRights,
+    due: Vec<Arc<ShardHandle>>,
+    expiry: &Expiry,
+    may_age_out: bool,
+) {
     let mut groups: BTreeMap<GroupId, (Group, VecDeque<DueShard>)> = BTreeMap::new();
     for shard in due {
         if let Some(group) = leader_if_due(broker, &shard, expiry)
@@ -88,6 +97,7 @@ async fn expire_all(broker: &Broker, due: Vec<Arc<ShardHandle>>, expiry: &Expiry
     let may_defer = groups.len() <= CONCURRENT_GROUPS_MAX;
     let pass = Pass {
         broker,
+        schedules,
         expiry,
         may_age_out,
         may_defer,
@@ -105,6 +115,7 @@ async fn expire_all(broker: &Broker, due: Vec<Arc<ShardHandle>>, expiry: &Expiry
 /// The expiry of all shards that were due at one check.
 struct Pass<'a> {
     broker: &'a Broker,
+    schedules: &'a ScheduleRights,
     expiry: &'a Expiry,
     may_age_out: bool,
     may_defer: bool,
@@ -138,7 +149,11 @@ impl Pass<'_> {
             }
             total_work += work;
             has_timer |= has_due_timer(&shard, self.expiry);
-            let op = command(&shard, self.expiry, self.may_age_out);
+            let now = TimeUs::new(self.expiry.uncorrected_now_us());
+            let rights = self.schedules.check(self.broker, &shard, now).await;
+            // Without the result, the command delivers no schedule that has an owner.
+            let rights = rights.unwrap_or_else(|_| Some(pb::ScheduleRights::default()));
+            let op = command(&shard, self.expiry, self.may_age_out, rights);
             match group.submit_deferred(level, op).await {
                 Ok(pending) => proposed.push((shard, pending)),
                 // Expiry is paused for a damaged shard, which must not block the others.
@@ -227,7 +242,12 @@ fn early(shift: Correction) -> pb::EarlyStamp {
 }
 
 /// Builds an expiry command, which removes a limited number of messages.
-fn command(shard: &ShardHandle, expiry: &Expiry, may_age_out: bool) -> pb::group_command::Op {
+fn command(
+    shard: &ShardHandle,
+    expiry: &Expiry,
+    may_age_out: bool,
+    rights: Option<pb::ScheduleRights>,
+) -> pb::group_command::Op {
     let (at, shard) = (shard.positions(), shard.shard);
     pb::group_command::Op::Expire(pb::Expire {
         shard_id: shard.get(),
@@ -241,5 +261,6 @@ fn command(shard: &ShardHandle, expiry: &Expiry, may_age_out: bool) -> pb::group
             Some(_) => expiry.too_early().into_iter().map(early).collect(),
             None => Vec::new(),
         },
+        rights,
     })
 }

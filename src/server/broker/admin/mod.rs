@@ -2,3 +2,4 @@
 
 pub(super) mod expiry;
 pub(super) mod purge;
+mod schedule_rights;

@@ -33,7 +33,7 @@ pub use commands::Target;
 pub(super) use commands::outcome_error;
 pub use durability::StandbyNeed;
 pub use error::OperationError;
-pub use remotes::{LinkError, Links, ReplicationStatus};
+pub use remotes::{BarrierError, LinkError, Links, ReplicationStatus};
 pub use report::ReportQuery;
 pub use survey::Survey;
 

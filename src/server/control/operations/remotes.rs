@@ -22,6 +22,26 @@ pub type LinkError = Box<dyn std::error::Error + Send + Sync>;
 #[error("this node is starting")]
 struct GatewayNotStarted;
 
+/// Why a mirror cannot serve a linearizable read.
+#[derive(Debug, thiserror::Error)]
+pub enum BarrierError {
+    #[error("cluster {cluster:?} has not confirmed its latest message ({cause})")]
+    Unreachable { cluster: String, cause: String },
+    #[error("cluster {cluster:?} does not let it follow the stream ({cause})")]
+    Rejected { cluster: String, cause: String },
+    #[error("it has not caught up with cluster {cluster:?} in time")]
+    Behind { cluster: String },
+}
+
+impl BarrierError {
+    pub fn unreachable(cluster: &str, cause: impl std::fmt::Display) -> Self {
+        Self::Unreachable {
+            cluster: cluster.to_owned(),
+            cause: cause.to_string(),
+        }
+    }
+}
+
 /// The control plane's interface to the gateway, which owns this node's links.
 pub trait Links: Send + Sync + 'static {
     /// Returns the status of each link with the name of its remote cluster, and the clusters whose calls were recently
@@ -37,6 +57,17 @@ pub trait Links: Send + Sync + 'static {
         stream: &'a StreamView,
         need: super::StandbyNeed<'a>,
     ) -> BoxFuture<'a, Result<(), LinkError>>;
+
+    /// Waits until these shards of a mirror have every change that the stream's writer had acknowledged before this call.
+    fn mirror_barrier<'a>(
+        &'a self,
+        stream: &'a StreamView,
+        shards: Vec<u32>,
+    ) -> BoxFuture<'a, Result<(), BarrierError>>;
+
+    /// Waits until a stream that was just created or edited keeps its messages for its readers, and its sources keep theirs
+    /// for it. An unreachable cluster does so later.
+    fn place_holds<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, ()>;
 
     /// Returns the mirrored shards that this node leads.
     fn mirrored(&self) -> Vec<pb::MirroredShard>;
@@ -201,8 +232,26 @@ impl Operations {
     /// Returns whether another cluster may have acknowledged messages that this copy is missing. An unreachable standby
     /// may have taken over.
     pub fn may_be_stale(&self, stream: &StreamView) -> bool {
-        let has_link = || self.links().is_ok_and(|links| links.is_up(&stream.spec.standby));
-        stream.lags_behind().is_some() || (stream.awaits_standby() && !has_link())
+        stream.lags_behind().is_some() || (stream.awaits_standby() && !self.is_linked(&stream.spec.standby))
+    }
+
+    /// See [`Links::is_up`].
+    pub fn is_linked(&self, cluster: &str) -> bool {
+        self.links().is_ok_and(|links| links.is_up(cluster))
+    }
+
+    /// See [`Links::mirror_barrier`].
+    pub async fn mirror_barrier(&self, stream: &StreamView, shards: Vec<u32>) -> Result<(), BarrierError> {
+        let origin = stream.lags_behind().unwrap_or_default();
+        let links = self.links().map_err(|error| BarrierError::unreachable(origin, error))?;
+        links.mirror_barrier(stream, shards).await
+    }
+
+    /// See [`Links::place_holds`].
+    pub async fn place_holds(&self, stream: &StreamView) {
+        if let Ok(links) = self.links() {
+            links.place_holds(stream).await;
+        }
     }
 
     /// See [`Links::declare`].

@@ -5,15 +5,17 @@ use crate::view::{ShardPlace, StreamView};
 use crate::wire::spec::shard_config;
 use crate::wire::{internal as pb, v1};
 
-/// The least number of sequences that a recovered shard leaves unused.
+/// The least number of sequences that a shard leaves unused after a recovery or a forced promotion.
 const SKIPPED_MIN: u64 = 100_000;
 
 pub(crate) fn config_of(stream: &StreamView, place: &ShardPlace) -> pb::ShardConfig {
     let publish_revision = stream.publish_revision.get();
     let epoch = stream.copy.as_ref().and_then(|copy| copy.epoch);
     let is_recovered = place.recovery_mark != 0 && epoch.is_some_and(|epoch| epoch.mark == place.recovery_mark);
+    let gap_mark = stream.copy.as_ref().map_or(0, |copy| copy.gap_mark);
+    let is_forced = gap_mark != 0 && gap_mark == epoch_mark(stream.copy.as_ref());
     // A JetStream mirror copies the lost messages again, under their sequences.
-    let skips_sequences = is_recovered && !stream.is_jetstream_mirror();
+    let skips_sequences = (is_recovered || is_forced) && !stream.is_jetstream_mirror();
     pb::ShardConfig {
         closed: stream.state == v1::StreamState::Removed && publish_revision > 0,
         publish_revision,
@@ -27,6 +29,7 @@ pub(crate) fn config_of(stream: &StreamView, place: &ShardPlace) -> pb::ShardCon
             stream.role_revision
         },
         mirrored: stream.awaits_standby(),
+        holds: stream.holds.iter().map(|hold| hold.id).collect(),
         awaits_consumers: epoch.is_some_and(|epoch| !epoch.granted),
         consumers_follow: stream.copy.as_ref().is_some_and(|copy| copy.consumers_follow),
         ..shard_config(&stream.spec, &stream.id.to_string(), stream.epoch.get(), place.index)

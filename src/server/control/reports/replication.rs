@@ -47,7 +47,7 @@ pub(crate) fn problems(
     with_policies: bool,
 ) -> Vec<v1::Problem> {
     let own = view.cluster().unwrap_or_default().cluster_name;
-    let mut findings = of_streams(gathered, streams);
+    let mut findings = of_streams(view, gathered, streams);
     for failure in gathered.reports.values().flat_map(|report| &report.policy_failures) {
         let is_named =
             |stream: &Arc<StreamView>| stream.spec.name == failure.name && stream.spec.namespace == failure.namespace;
@@ -102,7 +102,7 @@ fn combine(related: &[Finding], is_lost: bool) -> v1::Problem {
     }
 }
 
-fn of_streams(gathered: &NodeReports, streams: &[Arc<StreamView>]) -> Vec<Finding> {
+fn of_streams(view: &View, gathered: &NodeReports, streams: &[Arc<StreamView>]) -> Vec<Finding> {
     let mut stalled_mirrors: HashMap<&str, &str> = HashMap::new();
     let mut stalled_sources: HashMap<(&str, &str), Vec<&v1::GatheredSource>> = HashMap::new();
     for report in gathered.reports.values() {
@@ -111,7 +111,11 @@ fn of_streams(gathered: &NodeReports, streams: &[Arc<StreamView>]) -> Vec<Findin
                 stalled_mirrors.entry(&mirrored.stream_id).or_insert(&shard.problem);
             }
         }
-        for source in report.gathered.iter().filter(|source| !source.problem.is_empty()) {
+        for source in report
+            .gathered
+            .iter()
+            .filter(|source| !source.problem.is_empty() || source.has_gap)
+        {
             let stream = (source.namespace.as_str(), source.name.as_str());
             stalled_sources.entry(stream).or_default().push(source);
         }
@@ -150,8 +154,24 @@ fn of_streams(gathered: &NodeReports, streams: &[Arc<StreamView>]) -> Vec<Findin
         let sources = stalled_sources.get(&(stream.spec.namespace.as_str(), name.as_str()));
         for stalled in sources.into_iter().flatten() {
             let source = stalled.source.clone().unwrap_or_default();
-            let text = format!("stream {name} cannot read its source {source}: {}", stalled.problem);
-            findings.push(Cause::Other.finding(&source.cluster, text, see_status()));
+            if !stalled.problem.is_empty() {
+                let text = format!("stream {name} cannot read its source {source}: {}", stalled.problem);
+                findings.push(Cause::Other.finding(&source.cluster, text, see_status()));
+            }
+            if stalled.has_gap {
+                let count = stalled.skipped;
+                findings.push(Cause::Other.finding(
+                    "",
+                    format!("stream {name} has skipped up to {count} messages: its source {source} deleted messages before they were copied"),
+                    format!("raise the limits of {}; this problem is reported for an hour, or until {name} is edited", source.stream),
+                ));
+            }
+        }
+        if stream.written_elsewhere().is_none()
+            && let Err(paused) = view.check_republish_owner(stream)
+        {
+            let text = format!("stream {name} does not republish its messages: {paused}");
+            findings.push(Cause::Other.finding("", text, format!("`mainstem stream info {name}` shows the owner")));
         }
     }
     findings

@@ -52,6 +52,11 @@ impl View {
         self.dependent(|stream| !stream.spec.sources.is_empty())
     }
 
+    /// Returns the streams that keep acknowledged messages for a source.
+    pub fn streams_with_holds(&self) -> Vec<Arc<StreamView>> {
+        self.dependent(|stream| !stream.holds.is_empty())
+    }
+
     /// Returns the active streams that have mirrored durability in their settings.
     pub fn streams_with_standby(&self) -> Vec<Arc<StreamView>> {
         self.dependent(|stream| stream.spec.is_mirrored() && stream.state == crate::wire::v1::StreamState::Active)

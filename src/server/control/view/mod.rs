@@ -6,6 +6,7 @@ mod access;
 mod directory;
 mod feature_level;
 mod mirrors;
+mod owners;
 mod republish;
 mod shape;
 mod stream;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
+pub use self::owners::{Paused, destination_filter};
 use super::failover::Phase;
 pub use crate::machine::meta::{AccessView, RoleView, UserView};
 use crate::machine::meta::{AuditQueue, SubjectIndex, activation_waits_for, is_updating, late_shards, shards_behind};
@@ -501,7 +503,8 @@ impl MetaObserver for View {
                             } else {
                                 inner.updating.remove(&stream.id)
                             };
-                            if stream.copy.is_some() || !stream.spec.sources.is_empty() || stream.spec.is_mirrored() {
+                            let has_sources = !stream.spec.sources.is_empty() || !stream.holds.is_empty();
+                            if stream.copy.is_some() || has_sources || stream.spec.is_mirrored() {
                                 inner.copies.insert(stream.id)
                             } else {
                                 inner.copies.remove(&stream.id)

@@ -93,6 +93,10 @@ pub struct StreamView {
     pub settings_revision: u64,
     /// The writer's values of the options that a mirror can override.
     pub inherited: Option<Box<pb::InheritedOptions>>,
+    /// The users with whose rights the stream copies its sources and republishes.
+    pub owners: Option<Box<pb::Owners>>,
+    /// The sources for which acknowledged messages are kept.
+    pub holds: Vec<pb::SourceHold>,
     /// Whether the tier may have objects of this stream.
     pub uses_tier: bool,
     /// Cancelled when the stream is removed, which ends long-running reads.
@@ -189,6 +193,8 @@ impl StreamView {
             standby_change: record.standby_change.clone().unwrap_or_default(),
             settings_revision: record.settings_revision,
             inherited: record.inherited.clone().map(Box::new),
+            owners: record.owners.clone().map(Box::new),
+            holds: record.holds.clone(),
             uses_tier: record.uses_tier(),
             removal: CancellationToken::new(),
             takeover: CancellationToken::new(),

@@ -55,7 +55,7 @@ async fn create_bucket(call: Call, body: Body) -> Result<Response, ApiError> {
 }
 
 async fn list_or_watch(call: Call) -> Result<Response, ApiError> {
-    let query = call.query(&["filter", "after", "limit", "watch", "from", "cursor"])?;
+    let query = call.query(&["filter", "after", "limit", "watch", "from", "cursor", "consistency"])?;
     if query.text("watch")?.is_some() || events::is_requested(&call.head.headers) {
         watch(call).await
     } else {
@@ -64,20 +64,21 @@ async fn list_or_watch(call: Call) -> Result<Response, ApiError> {
 }
 
 async fn list(call: Call) -> Result<Response, ApiError> {
-    let query = call.query(&["filter", "after", "limit"])?;
+    let query = call.query(&["filter", "after", "limit", "consistency"])?;
     let request = v1::ListKeysRequest {
         namespace: query.namespace(),
         bucket: call.param("bucket"),
         filter: query.text("filter")?.unwrap_or_default().to_owned(),
         after: query.text("after")?.unwrap_or_default().to_owned(),
         page_size: query.limit()?,
+        consistency: query.consistency()?.into(),
     };
     let page: v1::ListKeysResponse = call.unary("KeyValueService/Keys", &request).await?;
     Ok(Json(json!({ "keys": page.keys, "next": page.next })).into_response())
 }
 
 async fn watch(call: Call) -> Result<Response, ApiError> {
-    let query = call.query(&["watch", "from", "cursor"])?;
+    let query = call.query(&["watch", "from", "cursor", "consistency"])?;
     let start = query.parse("from", "current, history or new", |text| match text {
         "current" => Some(v1::WatchStart::Unspecified),
         "history" => Some(v1::WatchStart::History),
@@ -92,6 +93,7 @@ async fn watch(call: Call) -> Result<Response, ApiError> {
         ..Default::default()
     };
     request.set_start(start.unwrap_or_default());
+    request.set_consistency(query.consistency()?);
     request.cursor = cursor.unwrap_or_default().into();
     events::watch(call, request).await
 }

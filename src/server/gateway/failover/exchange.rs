@@ -10,6 +10,7 @@ use mainstem_protocol::feature::Feature;
 use tokio_util::sync::CancellationToken;
 
 use crate::Gateway;
+use crate::control::Origin;
 use crate::control::failover::{self, Announcement, Event};
 use crate::control::view::StreamView;
 use crate::feed::mirrors_consumers;
@@ -160,7 +161,7 @@ impl Gateway {
         let mut client = self.links.client(cluster).ok()?;
         let request = self.local.as_cluster(pb::CompareCopiesRequest {
             copies: vec![own.clone()],
-            protection_version: None,
+            ..pb::CompareCopiesRequest::default()
         });
         let response = tokio::time::timeout(QUERY_TIMEOUT, client.compare_copies(request)).await;
         response.ok()?.ok()?.into_inner().copies.into_iter().next()
@@ -182,7 +183,7 @@ impl Gateway {
             };
             let request = self.local.as_cluster(pb::CompareCopiesRequest {
                 copies: some.to_vec(),
-                protection_version: None,
+                ..pb::CompareCopiesRequest::default()
             });
             let answer = match tokio::time::timeout(RESPONSE_TIMEOUT, client.compare_copies(request)).await {
                 Ok(Ok(answer)) => answer.into_inner(),
@@ -211,9 +212,36 @@ impl Gateway {
 
     async fn apply_remote_state(&self, cluster: &str, theirs: &pb::CopyState) {
         if let Some(stream) = StreamId::parse(&theirs.stream_id) {
-            let (cluster, state) = (cluster.to_owned(), theirs.clone());
-            let announced = Event::Announced(Box::new(Announcement { cluster, state }));
+            let announced = Event::Announced(Box::new(Announcement {
+                cluster: cluster.to_owned(),
+                state: theirs.clone(),
+            }));
             self.handle(stream, announced).await;
+            if let Some(owners) = &theirs.owners {
+                self.follow_owners(stream, cluster, owners).await;
+            }
+        }
+    }
+
+    /// Gives a mirror the owners of its origin, so that a promotion resumes no paused source.
+    async fn follow_owners(&self, stream: StreamId, cluster: &str, theirs: &pb::Owners) {
+        let view = self.local.control.view();
+        let Some(stream) = view.stream_by_id(stream) else {
+            return;
+        };
+        let update = pb::UpdateStream {
+            owners: view.inherited_owners(&stream, cluster, theirs),
+            ..pb::UpdateStream::default()
+        };
+        if update.owners.is_some()
+            && let Err(error) = self
+                .local
+                .control
+                .streams()
+                .amend(&stream, update, Origin::default())
+                .await
+        {
+            tracing::debug!(stream = %stream.spec.name, %error, "cannot store the origin's owners; retrying");
         }
     }
 
@@ -224,6 +252,14 @@ impl Gateway {
         caller: &str,
         request: pb::CompareCopiesRequest,
     ) -> pb::CompareCopiesResponse {
+        if let Some(declared) = &request.sources {
+            // This node's catalog may not have a source stream that was just created.
+            let is_current = declared.sources.is_empty() || self.local.control.catch_up().await.is_ok();
+            return pb::CompareCopiesResponse {
+                has_holds: is_current && self.store_holds(caller, declared).await,
+                ..pb::CompareCopiesResponse::default()
+            };
+        }
         let mut copies = Vec::new();
         let announced = &request.copies[..request.copies.len().min(COPIES_MAX)];
         // Send stream settings only after a read barrier on the catalog. Otherwise a partitioned node could overwrite
@@ -242,6 +278,11 @@ impl Gateway {
                     spec: (is_current && stream.rescued_revision == 0)
                         .then(|| spec_for(&stream.spec_for_mirrors(), theirs.feature_level)),
                     settings_revision: stream.settings_revision,
+                    owners: if is_current {
+                        self.local.control.view().owners_for_mirrors(&stream)
+                    } else {
+                        None
+                    },
                     ..self.announced_state(&stream)
                 },
                 None => pb::CopyState {
@@ -256,7 +297,7 @@ impl Gateway {
         copies.extend(self.unlisted_copies(&request.copies));
         pb::CompareCopiesResponse {
             copies,
-            protection: None,
+            ..pb::CompareCopiesResponse::default()
         }
     }
 

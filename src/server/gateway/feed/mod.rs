@@ -21,6 +21,7 @@ use self::consumers::ConsumerFeed;
 use self::source::{ClusterShard, FeedSource as _};
 use super::local::LocalCluster;
 use super::pacer::Pacer;
+use super::source::advance_hold;
 use crate::base::reason;
 use crate::broker::error::ReadError;
 use crate::broker::{Broker, Consistency};
@@ -86,8 +87,21 @@ pub(super) async fn follow(
         check_options(&stream, request.feature_level)?;
     }
     if let Some(from) = request.deleted_from {
-        let page = local.deletions(&access, Sequence::new(from)).await?;
+        let mut page = local.deletions(&access, Sequence::new(from)).await?;
+        page.epochs = broker.mirroring().epochs_of(&access).await?.stored().to_vec();
+        page.copy = Some(local.probed_copy(&stream));
         return Ok(futures_util::stream::iter([Ok(page)]).boxed());
+    }
+    if let Some(position) = request.hold {
+        let frame = pb::FollowFrame {
+            copy: Some(local.probed_copy(&stream)),
+            ..pb::FollowFrame::default()
+        };
+        if stream.written_elsewhere().is_none() {
+            let advanced = advance_hold(&broker, &stream, access, position).await;
+            advanced.map_err(|error| ServiceError::new(reason::NOT_READY, error.to_string()))?;
+        }
+        return Ok(futures_util::stream::iter([Ok(frame)]).boxed());
     }
     if request.inherited_ids {
         let report = inherited_ids::report(&broker, &stream, &access).await?;

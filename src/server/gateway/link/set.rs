@@ -147,6 +147,21 @@ impl LinkSet {
         Ok(feed.next().await?)
     }
 
+    /// Sends a probe to `cluster`. If its copy is not the stream's writer, sends the probe to the cluster that it names.
+    pub async fn probe_writer(&self, cluster: &str, request: pb::FollowRequest) -> Result<pb::FollowFrame, CallError> {
+        let mut cluster = cluster.to_owned();
+        // A longer chain is a cycle.
+        for _ in 0..=self.names().len() {
+            let frame = self.first_frame(&cluster, request.clone()).await?;
+            match frame.copy.as_ref().map(|copy| &copy.writer) {
+                Some(writer) if !writer.is_empty() && *writer != self.local.cluster_name => cluster.clone_from(writer),
+                // During a planned promotion, the former writer names this cluster.
+                Some(_) | None => return Ok(frame),
+            }
+        }
+        Err(CallError::NoWriter)
+    }
+
     /// Returns the sequence up to which a local shard equals its copy in `cluster`, or `None` if the two copies have no
     /// messages in common.
     pub async fn common_prefix(

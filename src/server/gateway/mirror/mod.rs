@@ -3,6 +3,7 @@
 //! The leader of each mirrored shard opens a *feed*, a streaming call over the link to the origin cluster. It writes
 //! the feed's messages, called *frames*, through the shard's own Raft log.
 
+mod barrier;
 pub(super) mod comparison;
 mod consumers;
 pub(super) mod entries;
@@ -38,6 +39,7 @@ use super::local::LocalCluster;
 use super::retry::retry_until_cancelled;
 use crate::base::Tasks;
 use crate::control::view::StreamView;
+use crate::machine::Epochs;
 use crate::model::{Sequence, ShardId, StreamId};
 use crate::wire::{internal as pb, v1};
 
@@ -272,6 +274,7 @@ impl Mirrors {
             {
                 let mut progress = task.progress.lock();
                 progress.origin_tail = Some(entries::origin_tail(&frame));
+                progress.origin_epochs = Epochs::of(frame.epochs.clone());
                 progress.acknowledged_tail = frame.acknowledged_tail;
                 progress.origin_time = frame.last_time_us;
                 progress.message_bytes = frame.bytes / frame.messages.max(1);

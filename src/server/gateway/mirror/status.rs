@@ -6,6 +6,7 @@ use super::MirrorTask;
 use super::repair::describe_missing;
 use crate::liveness::SILENCE_TIMEOUT;
 use crate::local::LocalCluster;
+use crate::machine::Epochs;
 use crate::model::{ShardId, micros};
 use crate::wire::v1::{self, CopyCompleteness};
 
@@ -13,6 +14,7 @@ use crate::wire::v1::{self, CopyCompleteness};
 #[derive(Debug, Clone, Default)]
 pub(super) struct Progress {
     pub origin_tail: Option<u64>,
+    pub origin_epochs: Epochs,
     /// Set if the origin's acks waited for this cluster at the last contact.
     pub acknowledged_tail: Option<u64>,
     /// Append time of the origin's newest message.
@@ -62,7 +64,8 @@ pub(super) fn describe(local: &LocalCluster, shard: ShardId, task: &MirrorTask) 
             && is_current
             && let Some(origin_tail) = progress.origin_tail
         {
-            let missing = origin_tail.saturating_sub(status.tail);
+            let unused = progress.origin_epochs.unused_in(status.tail..origin_tail);
+            let missing = origin_tail.saturating_sub(status.tail) - unused;
             let age_us = progress
                 .origin_time
                 .saturating_sub(at.last_time.map_or(0, |time| time.get()));

@@ -1,6 +1,7 @@
 //! Why reading a source was interrupted. The messages appear in the source's status.
 
 use crate::broker::error::{PublishError, ReadError, StreamError};
+use crate::control::view::Paused;
 use crate::error::CallError;
 use crate::liveness::FeedError;
 use crate::machine::PublishRejection;
@@ -8,7 +9,9 @@ use crate::model::BatchError;
 use crate::model::transform::TransformError;
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SourceError {
+pub(crate) enum SourceError {
+    #[error(transparent)]
+    Paused(#[from] Paused),
     #[error("a stream cannot be its own source")]
     OwnSource,
     /// Looking up a source stream in this cluster failed with this error message.

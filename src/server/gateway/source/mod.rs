@@ -6,6 +6,7 @@
 
 pub(super) mod distributor;
 mod error;
+mod release;
 mod restored;
 mod selection;
 mod start;
@@ -17,13 +18,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use self::error::SourceError;
+use self::release::Copied;
 use self::selection::Selection;
+pub(crate) use self::store::advance_hold;
 use self::store::{positions, store};
+use super::holds::deletes_on_ack;
 use super::leadership::Leadership;
 use super::link::LinkSet;
 use super::local::LocalCluster;
@@ -33,7 +40,7 @@ use crate::base::Tasks;
 use crate::broker::Consistency;
 use crate::broker::ShardAccess;
 use crate::broker::mirror::ChunkReader;
-use crate::control::view::StreamView;
+use crate::control::view::{Paused, StreamView};
 use crate::machine::Epochs;
 use crate::model::{Revision, Sequence, StreamId};
 use crate::wire::ancestor::Ancestor;
@@ -46,9 +53,14 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// them were routed to that shard. Beyond this, an empty batch advances the position, which limits how much a new
 /// leader must read again.
 const MAX_IDLE_LAG: u64 = 100_000;
+/// Maximum time by which such a position may lag. A new leader would otherwise count messages that were read and have
+/// expired since as a gap.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(5);
+/// Time for which a gap fails the health check.
+const GAP_ALARM_TIME: Duration = Duration::from_secs(3_600);
 /// A sequence that no shard ever reaches. Reading a source shard from this sequence returns only its list of writer
 /// epochs, without any messages.
-const BEYOND_TAIL: u64 = 1 << 62;
+pub(crate) const BEYOND_TAIL: u64 = 1 << 62;
 /// Interval at which a source that can gain shards is looked up again.
 const GROWTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -70,8 +82,10 @@ struct Progress {
     processed_below: BTreeMap<u32, u64>,
     problem: String,
     skipped: u64,
-    /// A start sequence does not apply to the source's further shards.
-    original_shards: u32,
+    /// When the source was last found to have deleted uncopied messages.
+    last_gap: Option<Instant>,
+    /// The settings of the source stream.
+    source_spec: v1::StreamSpec,
 }
 
 /// A running task that reads one source.
@@ -139,19 +153,44 @@ impl Feed {
     }
 }
 
+/// Returns the sources of a stream that each have their own task. One task applies all filters of a mirror.
+pub(crate) fn read_separately(stream: &StreamView) -> &[v1::StreamSource] {
+    let sources = &stream.spec.sources[..];
+    if stream.is_jetstream_mirror() {
+        &sources[..1]
+    } else {
+        sources
+    }
+}
+
+/// Returns whether a copy is incomplete without the messages below the floor of a stream with these settings. In a stream
+/// that replaces messages, the copy has their replacements instead, unless a limit has deleted them.
+fn loses_trimmed_messages(spec: &v1::StreamSpec) -> bool {
+    let limits = spec.limits.unwrap_or_default();
+    let has_limit = limits.max_messages.or(limits.max_bytes).or(limits.max_age_us).is_some();
+    let keeps_last_values = spec.max_per_subject > 0 || spec.compact_after_us.is_some();
+    !spec.replaces_messages() || (has_limit && !keeps_last_values)
+}
+
 impl SourceTask {
-    /// Logs that a source shard deleted messages before they were read. Ignores messages deleted before reading first
+    /// Records that a source shard deleted messages before they were read. Ignores messages deleted before reading first
     /// started.
-    fn log_gap(&self, shard: u32, next: &[u64], gap: Range<u64>) {
+    fn record_gap(&self, shard: u32, next: &[u64], gap: Range<u64>, epochs: &Epochs) {
+        let mut progress = self.progress.lock();
         let read = next.iter().copied().max().unwrap_or_default();
-        let has_begun = read > 0 || self.progress.lock().missing.contains_key(&shard);
-        if has_begun && gap.end > read {
+        let unread = gap.start.max(read)..gap.end;
+        let count = unread.end.saturating_sub(unread.start) - epochs.unused_in(unread.clone());
+        if count > 0 && (read > 0 || progress.missing.contains_key(&shard)) {
+            if loses_trimmed_messages(&progress.source_spec) {
+                progress.skipped += count;
+                progress.last_gap = Some(Instant::now());
+            }
             tracing::warn!(
                 stream = self.stream.spec.name,
                 source = self.source.stream,
                 shard,
-                from = gap.start.max(read),
-                below = gap.end,
+                from = unread.start,
+                below = unread.end,
                 "a source deleted messages that may not have been copied"
             );
         }
@@ -217,9 +256,7 @@ impl Sources {
             {
                 continue;
             }
-            // One task applies all filters of a mirror.
-            let tasks = if stream.is_jetstream_mirror() { 1 } else { usize::MAX };
-            for (place, source) in stream.spec.sources.iter().take(tasks).enumerate() {
+            for (place, source) in read_separately(&stream).iter().enumerate() {
                 let key = SourceKey {
                     stream: stream.id,
                     revision: stream.revision,
@@ -273,11 +310,28 @@ impl Sources {
             );
             task.progress.lock().problem = problem;
         };
-        retry_until_cancelled(&self.links, &task.ended, || false, || self.read_all(&task), failed).await;
+        // A paused source resumes promptly when its owner regains the right.
+        let is_paused = || self.check_owner(&task).is_err();
+        retry_until_cancelled(&self.links, &task.ended, is_paused, || self.read_all(&task), failed).await;
+    }
+
+    /// Fails if the owner of a task's source may no longer read it.
+    fn check_owner(&self, task: &SourceTask) -> Result<(), Paused> {
+        let (view, stream) = (self.local.control.view(), &task.stream);
+        if stream.is_jetstream_mirror() {
+            stream
+                .spec
+                .sources
+                .iter()
+                .try_for_each(|source| view.check_source_owner(stream, source))
+        } else {
+            view.check_source_owner(stream, &task.source)
+        }
     }
 
     /// Reads all shards of a source until reading any of them fails.
     async fn read_all(&self, task: &SourceTask) -> Result<(), SourceError> {
+        self.check_owner(task)?;
         let (id, spec) = self.find_source(task).await?;
         let shards = spec.shards;
         if id == task.stream.id.to_string() {
@@ -286,7 +340,7 @@ impl Sources {
         if shards > 1 && task.stream.is_jetstream_mirror() {
             return Err(SourceError::SeveralShards);
         }
-        task.progress.lock().original_shards = spec.original_shards();
+        task.progress.lock().source_spec = spec.clone();
         tokio::select! {
             read = try_join_all((0..shards).map(|shard| self.read_shard(task, &id, shard))) => read.map(drop),
             () = self.await_growth(task, shards), if spec.explicit_shards => Err(SourceError::NewShards),
@@ -391,8 +445,19 @@ impl Sources {
             // The newest epoch has no end, so at least one epoch is always unread.
             let epoch = unread.ok_or(SourceError::AmbiguousEpochs)?;
             self.await_standby(&task.stream, &accesses).await?;
-            epochs = self.read_epoch(task, (id, shard), &accesses, epoch).await?;
+            let (copied, receiver) = watch::channel(Copied::default());
+            let is_held = self.is_held(task);
+            epochs = tokio::select! {
+                epochs = self.read_epoch(task, (id, shard), &accesses, epoch, &copied) => epochs?,
+                never = self.report_positions(task, (id, shard), receiver), if is_held => match never {},
+            };
         }
+    }
+
+    /// Returns whether the source stream keeps its messages until the task reports them as copied.
+    fn is_held(&self, task: &SourceTask) -> bool {
+        Feature::SourceRetention.is_active(self.local.control.view().feature_level())
+            && deletes_on_ack(&task.progress.lock().source_spec)
     }
 
     /// Waits until the destination's standby has the stored messages. The positions include those of an earlier attempt whose
@@ -456,9 +521,11 @@ impl Sources {
         (id, shard): (&str, u32),
         accesses: &[ShardAccess],
         epoch: Epoch,
+        copied: &watch::Sender<Copied>,
     ) -> Result<Epochs, SourceError> {
         let (stream, source) = (&*task.stream, &task.source);
-        let is_added = shard >= task.progress.lock().original_shards;
+        // A start sequence does not apply to the source's further shards.
+        let is_added = shard >= task.progress.lock().source_spec.original_shards();
         let start = if is_added {
             0
         } else {
@@ -476,8 +543,10 @@ impl Sources {
         let has_start = selection.start_sequence > 0 || selection.start_time_us > 0;
         let own_tail = accesses.first().map_or(0, |access| access.positions().tail.get());
         let mut feed = self.open_source(task, id, shard, at).await?;
+        let (is_held, mut stored_at) = (self.is_held(task), Instant::now());
         loop {
             let part = feed.next().await?;
+            self.check_owner(task)?;
             if !part.epochs.starts().iter().any(|other| other.mark == epoch.mark) {
                 // A failover has discarded this epoch. The source's messages now belong to other epochs.
                 return Ok(part.epochs);
@@ -490,7 +559,7 @@ impl Sources {
             let floor = part.floor.min(end.unwrap_or(u64::MAX));
             let has_gap = floor > at;
             if has_gap {
-                task.log_gap(shard, &next, at..floor);
+                task.record_gap(shard, &next, at..floor, &part.epochs);
                 at = floor;
             }
             let mut distributor = Distributor::new(stream, id.to_owned(), &selection, &next);
@@ -501,14 +570,23 @@ impl Sources {
             // A batch beyond the epoch's end also shows that the epoch is over, because the epoch's last messages may
             // have been deleted.
             let is_over = end.is_some_and(|end| at >= end || part.batches.iter().any(|batch| batch.base >= end));
+            // The source deletes the messages below a reported position, so that position must be stored.
+            let is_due = is_held || stored_at.elapsed() >= MAX_IDLE_TIME;
+            if is_due {
+                stored_at = Instant::now();
+            }
             let (upto, idle_max) = match end {
                 Some(end) if is_over => (end, 0),
-                Some(_) | None if has_gap || (has_start && next.contains(&0)) => (at, 0),
+                Some(_) | None if has_gap || is_due || (has_start && next.contains(&0)) => (at, 0),
                 Some(_) | None => (at, MAX_IDLE_LAG),
             };
             let (gathered, mut skipped) = distributor.finish(upto, idle_max);
             skipped.extend(store(&self.local.broker, stream, accesses, mark, gathered, &mut next).await?);
             task.record_progress(shard, upto..part.tail, &skipped);
+            copied.send_replace(Copied {
+                next: upto,
+                floor: part.floor,
+            });
             if is_over {
                 return Ok(part.epochs);
             }
@@ -529,6 +607,7 @@ impl Sources {
                     .then(|| progress.missing.values().sum()),
                 problem: progress.problem.clone(),
                 skipped: progress.skipped,
+                has_gap: progress.last_gap.is_some_and(|at| at.elapsed() < GAP_ALARM_TIME),
                 processed_below: progress.processed_below.clone(),
             }
         };

@@ -14,7 +14,7 @@ use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
 use crate::machine::{ItemOutcome, PublishRejection};
 use crate::model::BatchView;
-use crate::wire::internal::{Instructions, OriginalPosition, PublishItem, SourceFamily, SourceStamp};
+use crate::wire::internal::{HoldPosition, Instructions, OriginalPosition, PublishItem, SourceFamily, SourceStamp};
 
 /// A source sequence that no destination shard ever expects. It is used to query a shard's position in the source: the
 /// shard rejects a write at this sequence, and reports the sequence that it does expect.
@@ -49,30 +49,27 @@ async fn submit_all(
     Ok(outcomes)
 }
 
-/// Submits batches to their shards once, and waits for all outcomes.
+/// Submits batches to their shards once, and waits for all outcomes. `control` has the instructions of empty batches.
 async fn submit(
     broker: &Broker,
     stream: &StreamView,
     accesses: &[ShardAccess],
     items: Vec<Write>,
-    family: Option<&SourceFamily>,
+    control: Option<&Instructions>,
 ) -> Result<Vec<Result<ItemOutcome, SourceError>>, SourceError> {
     let (channel, mut answers) = mpsc::channel(items.len().max(1));
     let count = items.len();
     for (tag, (shard, batch, stamp, original)) in items.into_iter().enumerate() {
         let permit = broker.publish_memory().try_acquire(batch.len());
-        let mut instructions = match family {
-            None => for_sourced_batch(stream, &batch),
-            Some(family) => Some(Instructions {
-                source_family: Some(family.clone()),
-                ..Instructions::default()
-            }),
-        };
+        let mut instructions = control.cloned().or_else(|| for_sourced_batch(stream, &batch));
         if original.is_some() {
             instructions.get_or_insert_default().original = original;
         }
         let access = accesses.get(shard).ok_or(SourceError::StreamChanged)?;
-        broker.publishes().admit(access.place.group)?;
+        // Advancing a hold frees disk space.
+        if control.is_none_or(|control| control.hold.is_none()) {
+            broker.publishes().admit(access.place.group)?;
+        }
         let reply = ReplyTo::new(tag as u64, Instant::now(), &channel);
         let content = PublishItem {
             batch,
@@ -110,13 +107,38 @@ pub(super) async fn positions(
     let asked = (0..accesses.len())
         .map(|shard| (shard, Bytes::new(), stamp, None))
         .collect();
-    let answers = submit(broker, stream, accesses, asked, Some(family)).await?;
+    let instructions = Instructions {
+        source_family: Some(family.clone()),
+        ..Instructions::default()
+    };
+    let answers = submit(broker, stream, accesses, asked, Some(&instructions)).await?;
     let next = answers.into_iter().map(|answer| match answer? {
         ItemOutcome::Rejected(PublishRejection::SourceAt { next }) => Ok(next),
         ItemOutcome::Rejected(rejection) => Err(rejection.into()),
         ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => Err(SourceError::UnexpectedResponse),
     });
     next.collect()
+}
+
+/// Records in a shard of the source stream `stream` how far it has been copied.
+pub(crate) async fn advance_hold(
+    broker: &Broker,
+    stream: &StreamView,
+    access: ShardAccess,
+    position: HoldPosition,
+) -> Result<(), SourceError> {
+    let stamp = SourceStamp {
+        source: 0,
+        from: PROBE_POSITION,
+        upto: PROBE_POSITION,
+    };
+    let instructions = Instructions {
+        hold: Some(position),
+        ..Instructions::default()
+    };
+    let item = (0, Bytes::new(), stamp, None);
+    let mut outcomes = submit(broker, stream, &[access], vec![item], Some(&instructions)).await?;
+    outcomes.pop().ok_or(SourceError::NoResponse)?.map(drop)
 }
 
 /// Stores the batches and advances the positions in `next`. Returns the messages that the stream permanently rejects.

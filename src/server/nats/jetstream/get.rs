@@ -1,4 +1,4 @@
-//! Reads without a consumer. All forms are linearizable.
+//! Reads without a consumer. All forms are linearizable within this cluster.
 
 mod batch;
 
@@ -95,7 +95,8 @@ impl Account<'_> {
             by: Some(by),
             ..Default::default()
         };
-        let (response, _memory) = self.service().read.get(self.context(), request).await?;
+        let context = self.context().on_local_copy();
+        let (response, _memory) = self.service().read.get(&context, request).await?;
         response.message.ok_or_else(ApiError::no_message)
     }
 

@@ -304,7 +304,11 @@ impl Account<'_> {
         };
         let mut deleted: BTreeSet<u64> = range.clone().collect();
         loop {
-            let (page, _memory) = self.service().read.fetch(self.context(), request.clone()).await?;
+            let (page, _memory) = self
+                .service()
+                .read
+                .fetch(&self.context().on_local_copy(), request.clone())
+                .await?;
             for message in &page.messages {
                 deleted.remove(&message.sequence);
             }
@@ -346,7 +350,7 @@ impl Account<'_> {
             let page = self
                 .service()
                 .read
-                .list_subjects(self.context(), request.clone())
+                .list_subjects(&self.context().on_local_copy(), request.clone())
                 .await?;
             page.subjects.into_iter().for_each(&mut visit);
             if page.next.is_empty() {

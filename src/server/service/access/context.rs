@@ -76,6 +76,8 @@ struct Inner {
     connection: OnceLock<Arc<ClientConnection>>,
     held: Mutex<Vec<Held>>,
     counts_denials: bool,
+    /// A linearizable read at a mirror waits until the mirror has caught up with the stream's writer.
+    asks_writer: bool,
 }
 
 /// The authenticated caller of one request or session. Clones share the held permissions.
@@ -117,6 +119,7 @@ impl RequestContext {
             connection: OnceLock::new(),
             held: Mutex::default(),
             counts_denials: true,
+            asks_writer: true,
         }))
     }
 
@@ -130,6 +133,7 @@ impl RequestContext {
             connection: OnceLock::new(),
             held: Mutex::default(),
             counts_denials: true,
+            asks_writer: true,
         }))
     }
 
@@ -137,14 +141,36 @@ impl RequestContext {
     /// cluster skips, so that the access report does not suggest grants for them.
     pub fn uncounted(&self) -> Self {
         Self(Arc::new(Inner {
+            counts_denials: false,
+            ..self.detached()
+        }))
+    }
+
+    /// Returns a context with the same rights, whose reads at a mirror do not ask the writer. JetStream defines reads at
+    /// a mirror that way.
+    pub fn on_local_copy(&self) -> Self {
+        Self(Arc::new(Inner {
+            asks_writer: false,
+            ..self.detached()
+        }))
+    }
+
+    pub(crate) fn asks_writer(&self) -> bool {
+        self.0.asks_writer
+    }
+
+    /// Copies the caller's identity, without its connection and its held permissions.
+    fn detached(&self) -> Inner {
+        Inner {
             gate: self.0.gate.clone(),
             user: self.0.user.clone(),
             identity: self.0.identity.clone(),
             peer: self.0.peer,
             connection: OnceLock::new(),
             held: Mutex::default(),
-            counts_denials: false,
-        }))
+            counts_denials: self.0.counts_denials,
+            asks_writer: self.0.asks_writer,
+        }
     }
 
     /// Returns the user's name, such as `anonymous`, `billing` or `eu/billing`. A linked cluster itself is `eu/`.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mainstem_protocol::kv::BucketName;
 use tokio::time::Instant;
 
 use super::stream_access::redact;
@@ -55,6 +56,16 @@ fn unreachable_error(name: &str, cluster: &str, cause: &str) -> ServiceError {
     let message = format!(
         "stream {name:?} belongs to cluster {cluster:?}, which is unreachable: {cause}. Nothing was created; try again \
          later. If that cluster is permanently lost, `mainstem gateway add {cluster} --share none` releases its names"
+    );
+    ServiceError::new(reason::CLUSTER_UNREACHABLE, message)
+}
+
+/// If both sides of a partition created the same bucket, each of its locks could have two holders.
+fn unconfirmed_bucket_error(bucket: BucketName<'_>, cluster: &str, cause: &str) -> ServiceError {
+    let message = format!(
+        "cluster {cluster:?} shares names and may have a bucket {:?}, but is unreachable: {cause}. Nothing was created; try \
+         again later. If that cluster is permanently lost, `mainstem gateway add {cluster} --share none` releases its names",
+        bucket.as_str()
     );
     ServiceError::new(reason::CLUSTER_UNREACHABLE, message)
 }
@@ -126,6 +137,11 @@ impl StreamHandler {
             }
             unreachable = responses.unreachable;
             if responses.pending.is_empty() && claim.is_some() {
+                if let Some((cluster, cause)) = unreachable.first()
+                    && let Some(bucket) = BucketName::of_stream(&wanted.name)
+                {
+                    return Err(unconfirmed_bucket_error(bucket, cluster, cause));
+                }
                 for (cluster, cause) in &unreachable {
                     tracing::warn!(
                         stream = %wanted.name, %cluster, %cause,

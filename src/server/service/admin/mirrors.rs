@@ -5,6 +5,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mainstem_protocol::feature::Feature;
+
 use super::replication::SharedStatus;
 use super::stream_access::{is_visible, redact, require_subjects};
 use super::streams::StreamHandler;
@@ -12,8 +14,7 @@ use super::streams::check_request_id;
 use crate::admission::Admission;
 use crate::base::boxed;
 use crate::base::reason;
-use crate::broker::Broker;
-use crate::broker::namespace_or_default;
+use crate::broker::{Broker, Consistency, namespace_or_default};
 use crate::consume::directory::ConsumerDirectory;
 use crate::control::Control;
 use crate::control::failover;
@@ -308,12 +309,16 @@ impl MirrorHandler {
         } else {
             EPOCHS_SKIPPED
         };
+        let leaves_gap = Feature::PromotionGap.is_active(self.broker.view().feature_level());
         let decide = |own: &pb::StreamCopy| {
             if request.force {
                 failover::force_promotion(own, token).map(|mut copy| {
                     if let Some(epoch) = &mut copy.epoch {
                         epoch.number += skipped;
                         epoch.last_forced = epoch.number;
+                    }
+                    if leaves_gap {
+                        copy.gap_mark = token;
                     }
                     Some(copy)
                 })
@@ -467,10 +472,10 @@ impl MirrorHandler {
         let shards = shards.map_err(|error| cannot(&error))?;
         let compared = self.operations.compare_copies(&stream, &own.cluster);
         let compared = compared.await.map_err(|error| cannot(&error))?;
-        let own_messages = compared.iter().map(|(tail, common)| tail.since(*common)).sum();
+        let own_messages = self.count_diverged(&stream, &compared).await?;
         let aside_from = (0..).zip(&compared).filter(|(_, (tail, common))| tail > common);
         let aside_from = aside_from.map(|(shard, (_, common))| (shard, common.get())).collect();
-        let has_diverged = own_messages > 0 || shards < stream.spec.shards;
+        let has_diverged = compared.iter().any(|(tail, common)| tail > common) || shards < stream.spec.shards;
         let discards =
             has_diverged && (own_messages == 0 || self.is_acknowledged_only_below(&stream, &compared).await?);
         if has_diverged {
@@ -524,6 +529,22 @@ impl MirrorHandler {
         Ok(response)
     }
 
+    /// Returns the number of messages that only this copy has. `compared` has each shard's tail and the end of the common
+    /// messages.
+    async fn count_diverged(
+        &self,
+        stream: &StreamView,
+        compared: &[(Sequence, Sequence)],
+    ) -> Result<u64, ServiceError> {
+        let mut count = 0;
+        for (shard, (tail, common)) in self.broker.shards_of(stream, &[])?.iter().zip(compared) {
+            let shard = self.broker.replicas().ready(shard, Consistency::Linearizable).await?;
+            let epochs = self.broker.mirroring().epochs_of(&shard).await?;
+            count += tail.since(*common) - epochs.unused_in(common.get()..tail.get());
+        }
+        Ok(count)
+    }
+
     /// Returns true if no shard has acknowledged or delivered a message that the other cluster is missing. `compared` has each
     /// shard's tail and the end of the common messages.
     async fn is_acknowledged_only_below(
@@ -534,7 +555,7 @@ impl MirrorHandler {
         let mut shards = self.broker.shards_of(stream, &[])?;
         self.broker
             .replicas()
-            .all_ready(&mut shards, crate::broker::Consistency::Linearizable)
+            .all_ready(&mut shards, Consistency::Linearizable)
             .await?;
         Ok(shards
             .iter()

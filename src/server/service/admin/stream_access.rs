@@ -3,13 +3,15 @@
 
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
+
 use super::streams::StreamHandler;
 use crate::broker::namespace_or_default;
-use crate::control::AdminError;
 use crate::control::view::StreamView;
+use crate::control::{AdminError, Origin};
 use crate::machine::MetaRejection;
 use crate::wire::v1::{AccessMode, Action};
-use crate::wire::{spec, v1};
+use crate::wire::{internal as pb, spec, v1};
 use crate::{Permission, RequestContext, ServiceError, Subjects};
 
 /// Number of streams that a list reads from the catalog at a time, once it has encountered a hidden stream.
@@ -140,6 +142,34 @@ impl StreamHandler {
             self.require_spec(context, &changed, existing)?;
         }
         self.check_republish_update(context, wanted, paths).await
+    }
+
+    /// Makes the caller the owner of a stream's sources and of its `republish` setting, which resumes the paused ones. The
+    /// caller needs the rights to create these settings.
+    pub(super) async fn adopt(
+        &self,
+        context: &RequestContext,
+        wanted: &v1::StreamSpec,
+    ) -> Result<Arc<StreamView>, ServiceError> {
+        self.resolver.require(Feature::Owners, "adopting a stream")?;
+        self.control.catch_up().await?;
+        let (view, stream) = (
+            self.broker.view(),
+            self.resolver.stream(&wanted.namespace, &wanted.name).await?,
+        );
+        self.resolver.check_writes(&stream)?;
+        self.require_spec(context, &stream.spec, &[])?;
+        context.require_republish(&stream.spec, None, view.feature_level())?;
+        let origin = Origin::step_of(context.actor());
+        let update = pb::UpdateStream {
+            owners: Some(
+                view.owners_after(None, &stream.spec, origin.actor.as_ref())
+                    .unwrap_or_default(),
+            ),
+            ..pb::UpdateStream::default()
+        };
+        self.control.streams().amend(&stream, update, origin).await?;
+        self.resolver.stream(&wanted.namespace, &wanted.name).await
     }
 
     /// Checks that the caller may manage all subjects of a stream that it deletes.

@@ -23,7 +23,7 @@ use crate::control::Control;
 use crate::control::PurgeUpto;
 use crate::control::operations::{Operations, StandbyNeed};
 use crate::control::reports::ClusterState;
-use crate::control::view::StreamView;
+use crate::control::view::{StreamView, View};
 use crate::model::access::SYSTEM_NAMESPACE;
 use crate::model::limits::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX, REQUEST_ID_BYTES_MAX};
 use crate::model::{GroupId, Sequence, StreamId};
@@ -93,6 +93,7 @@ impl StreamHandler {
         if !existed {
             self.warn_if_duplicate(&stream);
         }
+        self.operations.place_holds(&stream).await;
         self.announce(reservation, &stream).await;
         // A level that an operator or a failover has lowered does not count, because programs must be able to start.
         let stream = if asks_for_standby && stream.is_being_raised() {
@@ -180,6 +181,10 @@ impl StreamHandler {
         let permission = Permission::stream(Action::Manage, &spec.namespace, &spec.name);
         self.admission.ensure_accepting_changes(context, permission)?;
         let mut paths = request.update_mask.map(|m| m.paths).unwrap_or_default();
+        if paths == ["owner"] {
+            let stream = Some(self.describe(&*self.adopt(context, &spec).await?).await);
+            return Ok(v1::UpdateStreamResponse { stream });
+        }
         self.require_update(context, &spec, &paths).await?;
         self.check_older_mirrors(&spec, &paths).await?;
         self.check_held_locks(&spec, &paths).await?;
@@ -206,6 +211,9 @@ impl StreamHandler {
             .await
             .map_err(|error| redact(context, &namespace, error))
             .map_err(|error| self.resolver.with_cluster_hint(error, &namespace, &name))?;
+        if paths.iter().any(|path| path == "sources") {
+            self.operations.place_holds(&stream).await;
+        }
         if names_shards {
             self.extend_consumers(&stream)
                 .await
@@ -439,7 +447,10 @@ impl StreamHandler {
             .iter()
             .filter_map(|group| Some((*group, operations.group_report(&cluster, *group)?)))
             .collect();
-        let described = streams.iter().map(|s| stream_of(s, &cluster, &reports)).collect();
+        let described = streams
+            .iter()
+            .map(|s| stream_of(self.broker.view(), s, &cluster, &reports))
+            .collect();
         (described, reports)
     }
 
@@ -521,6 +532,7 @@ fn fitting<M: Message>(messages: &[M], bytes_max: usize) -> usize {
 }
 
 fn stream_of(
+    view: &View,
     stream: &StreamView,
     cluster: &ClusterState<'_>,
     groups: &HashMap<GroupId, v1::GroupReport>,
@@ -567,6 +579,10 @@ fn stream_of(
         restoring: stream.is_restoring(),
         durability_lowered: stream.is_lowered(),
         next_standby: stream.standby_change.next.clone(),
+        owners: view.describe_owners(stream),
+        retained_for: Vec::from_iter(BTreeSet::from_iter(
+            stream.holds.iter().map(|hold| hold.cluster.clone()),
+        )),
         written_in: stream
             .written_elsewhere()
             .map(|copy| copy.cluster.clone())

@@ -161,7 +161,7 @@ impl Observer {
             return None;
         }
         let stream = self.broker.view().republishing_stream(change.before.shard)?;
-        let republish = self.republish.get(&stream)?;
+        let republish = self.republish.get(self.broker.view(), &stream)?;
         let messages = republish.select(&stream, self.broker.groups().state(), change);
         (!messages.is_empty()).then_some(Event::Stored {
             stream,

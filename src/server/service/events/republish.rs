@@ -12,11 +12,12 @@ use crate::base::reason;
 use crate::broker::error::ReadError;
 use crate::broker::namespace_or_default;
 use crate::broker::read::reader::Delivery;
+use crate::control::view::{View, destination_filter};
 use crate::machine::port::ShardView;
 use crate::machine::shard::last_of_subject_now;
 use crate::model::schedule::SCHEDULE;
 use crate::model::subject::texts_overlap;
-use crate::model::transform::{Transform, is_function};
+use crate::model::transform::Transform;
 use crate::model::{Sequence, StoredBatch, StreamId};
 use crate::raft::ShardChange;
 use crate::read::message_of;
@@ -50,14 +51,6 @@ fn invalid(problem: impl Display) -> ServiceError {
 
 fn is_reserved(subject: &str) -> bool {
     RESERVED_PREFIXES.iter().any(|prefix| subject.starts_with(prefix))
-}
-
-/// Replaces the functions in a destination with `*`. Each function produces one token.
-fn destination_filter(destination: &str) -> String {
-    let tokens = destination
-        .split('.')
-        .map(|token| if is_function(token) { "*" } else { token });
-    tokens.collect::<Vec<_>>().join(".")
 }
 
 fn messages_of(shard: u32, batch: &StoredBatch) -> Result<Vec<v1::StoredMessage>, ReadError> {
@@ -160,26 +153,34 @@ impl Republish {
     }
 }
 
-/// A version of a stream, and its setting if that is valid.
-type Parsed = (Weak<StreamView>, Option<Arc<Republish>>);
+/// A version of a stream, a revision of the access rules, and the stream's setting if that is valid and not paused.
+type Parsed = (Weak<StreamView>, u64, Option<Arc<Republish>>);
 
-/// Parses the setting once for each version of a stream.
+/// Parses the setting and checks its owner once for each version of a stream and of the access rules.
 #[derive(Default)]
 pub(super) struct RepublishCache(RwLock<HashMap<StreamId, Parsed>>);
 
 impl RepublishCache {
-    pub fn get(&self, stream: &Arc<StreamView>) -> Option<Arc<Republish>> {
-        if let Some((version, setting)) = self.0.read().get(&stream.id)
+    pub fn get(&self, view: &View, stream: &Arc<StreamView>) -> Option<Arc<Republish>> {
+        let rules = view.access().revision();
+        if let Some((version, checked, setting)) = self.0.read().get(&stream.id)
+            && *checked == rules
             && std::ptr::eq(version.as_ptr(), Arc::as_ptr(stream))
         {
             return setting.clone();
         }
-        let setting = Republish::of(&stream.spec).ok().flatten().map(Arc::new);
+        let setting = match view.check_republish_owner(stream) {
+            Ok(()) => Republish::of(&stream.spec).ok().flatten().map(Arc::new),
+            Err(paused) => {
+                tracing::warn!(stream = %stream.spec.name, "the stream does not republish its messages: {paused}");
+                None
+            }
+        };
         let mut cache = self.0.write();
         if cache.len() == cache.capacity() {
-            cache.retain(|_, (version, _)| version.strong_count() > 0);
+            cache.retain(|_, (version, ..)| version.strong_count() > 0);
         }
-        cache.insert(stream.id, (Arc::downgrade(stream), setting.clone()));
+        cache.insert(stream.id, (Arc::downgrade(stream), rules, setting.clone()));
         setting
     }
 }

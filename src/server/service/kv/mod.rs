@@ -24,6 +24,7 @@ use self::lock_queue::LockQueues;
 use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::model::instruction::MARKER_BYTES;
+use crate::read::consistency_of;
 use crate::wire::v1::{self, get_result};
 use crate::{PublishHandler, ReadHandler, RequestContext, ServiceError, StreamHandler};
 
@@ -105,9 +106,10 @@ impl KeyValueHandler {
         request: v1::GetKeyRequest,
     ) -> Result<(v1::GetKeyResponse, BucketGeneration, BytePermit), ServiceError> {
         let key = Key::new(request.namespace, request.bucket, request.key)?;
+        let consistency = consistency_of(request.consistency)?;
         let is_stale = || {
             let stream = self.publish.broker.stream(&key.bucket.namespace, &key.bucket.stream);
-            stream.is_ok_and(|stream| self.publish.resolver.operations.may_be_stale(&stream))
+            stream.is_ok_and(|stream| self.read.is_stale(context, &stream, consistency))
         };
         let was_stale = is_stale();
         let (last, generation) = self.last_and_generation(context, &key, request.consistency).await?;
@@ -138,7 +140,7 @@ impl KeyValueHandler {
                 bucket.subject(&request.after)
             },
             page_size: request.page_size,
-            ..Default::default()
+            consistency: request.consistency,
         };
         let page = self
             .read
@@ -161,7 +163,7 @@ impl KeyValueHandler {
             namespace: bucket.namespace.clone(),
             stream: bucket.stream.clone(),
             messages: lookups.collect(),
-            ..Default::default()
+            consistency: request.consistency,
         };
         let (found, _memory) = self
             .read

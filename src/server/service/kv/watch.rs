@@ -63,6 +63,7 @@ impl KeyValueHandler {
         tail.namespace.clone_from(&bucket.namespace);
         tail.stream.clone_from(&bucket.stream);
         tail.filters = vec![bucket.filter(&request.filter)?];
+        tail.consistency = request.consistency;
         tail.start = Some(v1::StartPosition { at: Some(at) });
         tail.watch = Some(v1::ReadWatch {
             snapshot_end: position.snapshot_end.clone(),

@@ -7,6 +7,7 @@ pub(super) mod partition;
 mod producer_usage;
 mod retry;
 mod rights;
+mod schedule_owners;
 mod session;
 mod validated;
 

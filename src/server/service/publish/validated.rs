@@ -72,7 +72,14 @@ impl ValidatedBatch {
         let broker = &handler.broker;
         rights.check_expectation(context, stream, expect).map_err(other)?;
         let valid = rights.validate(context, stream, (shard, map_epoch), batch, broker.clock());
-        let instructions = valid.map_err(Rejection::Records)?;
+        let mut instructions = valid.map_err(Rejection::Records)?;
+        if let Some(instructions) = &mut instructions
+            && super::schedule_owners::has_repetitions(instructions)
+            && !context.is_system()
+            && let Some(user) = broker.view().owner_for(context.user())
+        {
+            super::schedule_owners::set_owner(instructions, sent, user);
+        }
         check_subject_lengths(broker.view().feature_level(), stream, sent).map_err(Rejection::Records)?;
         let expect = expect.map(|expect| transform_expectation(stream, sent, expect));
         let expect = expect.transpose().map_err(other)?;

@@ -60,7 +60,7 @@ fn authorize(context: &RequestContext, stream: &StreamView, found: FoundMessage)
 }
 
 impl ReadHandler {
-    /// Returns whether a get from `stream` must be marked as stale.
+    /// Returns whether another cluster may have acknowledged messages that this copy of `stream` is missing.
     pub fn may_be_stale(&self, stream: &StreamView) -> bool {
         self.resolver.operations.may_be_stale(stream)
     }
@@ -102,12 +102,14 @@ impl ReadHandler {
             .stream_to_read(&request.namespace, &request.stream, request.consistency())
             .await?;
         let (access, wanted) = self.resolve_selector(&stream, request.by.as_ref().ok_or_else(no_selector)?)?;
+        self.await_writer(context, &stream, std::slice::from_ref(&access), consistency)
+            .await?;
         let found = self
             .broker
             .point_reads()
             .get(&stream, &access, wanted, consistency)
             .await;
-        let stale = self.may_be_stale(&stream);
+        let stale = self.is_stale(context, &stream, consistency);
         let found = found.map_err(|error| self.broker.replicas().record_damage(access.place.shard, error));
         let found = found.map_err(|error| ServiceError::from(error).with_stale(stale))?;
         let found = match request.by {
@@ -210,6 +212,8 @@ impl ReadHandler {
                 Err(error) => results[at] = missing(error)?,
             }
         }
+        let accesses: Vec<ShardAccess> = shards.values().map(|(access, ..)| access.clone()).collect();
+        self.await_writer(context, &stream, &accesses, consistency).await?;
         // Avoid reading much more than fits in the response. Give each shard a share of the response size, and start
         // with the shards of the earliest requested messages.
         let mut shards: Vec<_> = shards.into_values().collect();
@@ -256,7 +260,7 @@ impl ReadHandler {
         results.truncate(results.iter().take_while(|result| result.result.is_some()).count());
         Ok(v1::GetManyResponse {
             results,
-            stale: self.may_be_stale(&stream),
+            stale: self.is_stale(context, &stream, consistency),
             stream_id: stream.id.to_string(),
             epoch: stream.epoch.get(),
             leader: if consistency == Consistency::Local {

@@ -12,6 +12,7 @@ pub(super) mod session;
 mod subjects;
 mod tail;
 mod tail_check;
+mod writer_check;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,7 +76,7 @@ impl ReadHandler {
         context.check_rate(Rate::Read)?;
         let mut retries = 0;
         loop {
-            let page = self.fetch_page(request.clone());
+            let page = self.fetch_page(context, request.clone());
             let page = if request.wait_us == 0 {
                 page.await
             } else {
@@ -124,6 +125,7 @@ impl ReadHandler {
 
     async fn fetch_page(
         &self,
+        context: &RequestContext,
         request: v1::FetchRequest,
     ) -> Result<(v1::FetchResponse, Option<BytePermit>), ServiceError> {
         let broker = &self.broker;
@@ -145,6 +147,7 @@ impl ReadHandler {
             .stream_to_read(&request.namespace, &request.stream, request.consistency())
             .await?;
         let mut accesses = broker.shards_of(&stream, &request.shards)?;
+        self.await_writer(context, &stream, &accesses, consistency).await?;
         let bytes_max = match request.max_bytes {
             0 => FETCH_BYTES,
             n => n as usize,

@@ -281,6 +281,7 @@ impl Session {
     /// Checks that the client and the shard leaders are still reachable, and sends each shard's tail to the client.
     async fn send_heartbeat(&mut self, tail_check: &mut TailCheck, output: &Output) -> Result<(), End> {
         end_if_stalled(output)?;
+        self.handler.check_link(&self.context, &self.stream, self.consistency)?;
         let confirmed = tail_check.for_heartbeat(&self.handler.broker, self.accesses()).await;
         self.leave_if_cut_off(confirmed.map_err(ServiceError::from)?)?;
         // Skip the heartbeat if the queue is full. The next heartbeat checks again whether the client has stalled.

@@ -31,7 +31,7 @@ impl ReadHandler {
         self.admission.ensure_accepting(context, permission)?;
         let mut retries = 0;
         loop {
-            match self.page_of_subjects(request.clone()).await {
+            match self.page_of_subjects(context, request.clone()).await {
                 Ok(page) => return Ok(page),
                 Err(error) => self.resolver.refresh_view_or_fail(error, &mut retries).await?,
             }
@@ -61,7 +61,7 @@ impl ReadHandler {
         let end = resolve_start(&self.broker, &stream, &mut shards, end, consistency).await?[0].get();
         let mut subjects = Vec::new();
         loop {
-            let page = self.page_of_subjects(request.clone()).await?;
+            let page = self.page_of_subjects(context, request.clone()).await?;
             subjects.extend(page.subjects);
             if subjects.len() > max {
                 return Ok(None);
@@ -110,6 +110,7 @@ impl ReadHandler {
 
     async fn page_of_subjects(
         &self,
+        context: &RequestContext,
         request: v1::ListSubjectsRequest,
     ) -> Result<v1::ListSubjectsResponse, ServiceError> {
         let consistency = consistency_of(request.consistency)?;
@@ -122,6 +123,7 @@ impl ReadHandler {
             .stream_to_read(&request.namespace, &request.stream, request.consistency())
             .await?;
         let mut shards = self.broker.shards_of(&stream, &[])?;
+        self.await_writer(context, &stream, &shards, consistency).await?;
         self.broker.replicas().all_ready(&mut shards, consistency).await?;
         let max = match request.page_size {
             0 => PAGE_SIZE_MAX,

@@ -138,6 +138,14 @@ pub fn check_sourced_once(sources: &[Source], stored: &[Read]) -> Result<usize, 
     verdict(wrong, stored.len())
 }
 
+/// The least number of sequences that a forced promotion leaves unused.
+pub const PROMOTION_GAP_MIN: u64 = 100_000;
+
+/// Returns whether a message has the expected sequence, or is the first one after a forced promotion.
+pub fn follows(sequence: u64, expected: u64) -> bool {
+    sequence == expected || sequence >= expected + PROMOTION_GAP_MIN
+}
+
 /// Counts of acknowledged messages after a promotion, by where they were found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Kept {
@@ -147,7 +155,7 @@ pub struct Kept {
 
 /// Checks that every acknowledged batch is complete and unchanged at its acknowledged sequences, in either the stream
 /// or its quarantined copy `aside`. Neither may contain a duplicate, a rejected message or an unknown message, and the
-/// stream must have no gaps.
+/// stream must have no gaps but those of forced promotions.
 pub fn kept_after_promotion(
     history: &History,
     stream: &str,
@@ -176,8 +184,9 @@ pub fn kept_after_promotion(
         places
     });
     for (shard, messages) in by_shard(stored) {
-        if let Some((m, expected)) = messages.iter().zip(1..).find(|(m, expected)| m.sequence != *expected) {
-            let sequence = m.sequence;
+        let expected = std::iter::once(1).chain(messages.iter().map(|m| m.sequence + 1));
+        let mut pairs = messages.iter().map(|m| m.sequence).zip(expected);
+        if let Some((sequence, expected)) = pairs.find(|(sequence, expected)| !follows(*sequence, *expected)) {
             wrong.push(format!(
                 "the stream: shard {shard} sequence {sequence}: expected {expected}"
             ));

@@ -175,6 +175,7 @@ impl MetaMachine {
                     unreachable_nodes: ensure.unreachable_nodes.clone(),
                     ended_replicas: ensure.ended_replicas.clone(),
                     copy: None,
+                    owners: None,
                 };
                 self.create_stream(sink, time_us, &create)
             }

@@ -362,7 +362,7 @@ impl ShardMachine {
     }
 
     /// Returns whether the shard keeps messages that its own consumers do not need, because there may be others.
-    fn keeps_unneeded(&self) -> bool {
+    pub(super) fn keeps_unneeded(&self) -> bool {
         let has_interest = self.config.retention() == RetentionPolicy::Interest;
         self.config.follows || (has_interest && self.config.awaits_consumers)
     }
@@ -489,13 +489,14 @@ impl ShardMachine {
         self.delete_unneeded(view, sink, gone)
     }
 
-    /// Deletes messages that no consumer needs, except for scheduled messages.
+    /// Deletes messages that no consumer needs, except for scheduled messages and those that a source has yet to copy.
     fn delete_unneeded(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
         ranges: Vec<Range<u64>>,
     ) -> Result<(), ViewError> {
+        let ranges = self.holds.without_held(ranges);
         let ranges = self.schedules.without_scheduled(view, &self.store, ranges)?;
         self.store.delete_ranges(view, sink, ranges)
     }

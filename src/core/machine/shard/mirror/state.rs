@@ -1,5 +1,6 @@
 //! Tracks which cluster wrote a shard's messages, across mirroring and promotions.
 
+use mainstem_protocol::feature::Feature;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::machine::outcome::MirrorRejection;
@@ -31,8 +32,12 @@ impl MirrorState {
     }
 
     /// Returns whether this cluster has taken over as the writer and has not stored a message since.
-    pub fn has_just_taken_over(&self, tail: Sequence) -> bool {
-        self.epochs.newest() != 0 && self.epochs.newest_start() >= tail
+    pub fn has_just_taken_over(&self, tail: Sequence, level: u32) -> bool {
+        let mut first = self.epochs.newest_start().get();
+        if Feature::PromotionGap.is_active(level) {
+            first = self.epochs.after_gaps(first);
+        }
+        self.epochs.newest() != 0 && first >= tail.get()
     }
 
     /// Begins a writer epoch if new settings have just made this cluster the stream's writer. `did_follow` is whether

@@ -161,7 +161,7 @@ impl ShardMachine {
         self.clock = self.clock.max(TimeUs::new(publish.time_us));
         self.dedup
             .begin_publish(sink, &self.config, self.clock, entry.level, publish);
-        if self.mirror.has_just_taken_over(self.store.tail()) {
+        if self.mirror.has_just_taken_over(self.store.tail(), entry.level) {
             // Expire idle producers now, because the shard applied no expiry commands while it was a mirror. The former
             // writer has already expired these producers, so they may have restarted at producer sequence 1.
             self.dedup.forget_producers(sink, &self.config);
@@ -236,11 +236,10 @@ impl ShardMachine {
             } else {
                 None
             };
-            if Feature::SourceFamilies.is_active(entry.level)
-                && changed.is_none()
-                && let Some(family) = item.instructions.as_ref().and_then(|all| all.source_family.as_ref())
+            if changed.is_none()
+                && let Some(instructions) = &item.instructions
             {
-                self.sources.register(family);
+                self.apply_source_instructions(entry.level, instructions);
             }
             if let Some(rejection) = changed.or_else(|| self.sources.check(source?)) {
                 return Ok(ItemOutcome::Rejected(rejection));

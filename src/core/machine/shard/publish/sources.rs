@@ -5,8 +5,27 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_protocol::feature::Feature;
+
 use crate::machine::outcome::PublishRejection;
-use crate::wire::internal::v1::{SourceFamily, SourceStamp};
+use crate::machine::shard::ShardMachine;
+use crate::wire::internal::v1::{Instructions, SourceFamily, SourceStamp};
+
+impl ShardMachine {
+    /// Applies the instructions that the reader of a source sends with an empty batch.
+    pub(super) fn apply_source_instructions(&mut self, level: u32, instructions: &Instructions) {
+        if Feature::SourceFamilies.is_active(level)
+            && let Some(family) = &instructions.source_family
+        {
+            self.sources.register(family);
+        }
+        if Feature::SourceRetention.is_active(level)
+            && let Some(position) = instructions.hold
+        {
+            self.advance_hold(position);
+        }
+    }
+}
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Position {

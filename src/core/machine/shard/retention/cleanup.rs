@@ -1,5 +1,6 @@
 //! Scans a shard for messages that no consumer needs, and deletes them. A scan starts after a consumer is removed or
-//! reset, or after a mirror is promoted. In a large shard, the scan takes several log entries.
+//! reset, after a mirror is promoted, and after a source has copied messages.
+//! In a large shard, the scan takes several log entries.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,6 +24,18 @@ impl Retention {
     /// Schedules a scan of the messages from sequence `first` on.
     pub fn schedule_scan_from(&mut self, store: &MessageStore, first: Sequence) {
         self.unchecked = first.get()..store.tail().get();
+    }
+
+    /// Adds `range` to the scan in progress, or schedules a scan of it.
+    pub fn extend_scan(&mut self, range: Range<u64>) {
+        if range.is_empty() {
+            return;
+        }
+        self.unchecked = if self.is_cleaning_up() {
+            self.unchecked.start.min(range.start)..self.unchecked.end.max(range.end)
+        } else {
+            range
+        };
     }
 
     /// Schedules a scan of the messages that a promoted mirror has inherited, if its size limits could otherwise delete

@@ -21,6 +21,8 @@ pub(crate) struct Delivery {
     pub items: Vec<pb::PublishItem>,
     /// Whether more messages are due than fit in one log entry.
     pub more: bool,
+    /// Whether the current timer's delivery is skipped, because its owner may no longer publish.
+    pub(super) is_paused: bool,
     /// Whether the copies get timers for their TTLs.
     keeps_ttls: bool,
     bytes: usize,
@@ -85,7 +87,7 @@ impl Delivery {
                 break;
             }
             let is_current = !timing.replaces || store.last_by_subject(view, record.subject)? == Some(sequence);
-            if is_current {
+            if is_current && !self.is_paused {
                 let pushed = self.push(sequence, &record, timing);
                 pushed.map_err(|error| {
                     let shard = store.shard();

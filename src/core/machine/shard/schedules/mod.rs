@@ -27,6 +27,9 @@ use timing::Timing;
 /// The longest delay with which a writer cluster with a correct clock is assumed to deliver a scheduled message.
 const DELIVERY_DELAY_MAX_US: u64 = 2_000_000;
 
+/// The user and the target of a [`pb::ScheduleOwner`].
+type Owner = (String, String);
+
 /// The in-memory state of a shard's timers for scheduled messages. The timers themselves are in storage.
 #[derive(Debug, Default)]
 pub(super) struct Schedules {
@@ -35,8 +38,8 @@ pub(super) struct Schedules {
     /// The time up to which another writer cluster has delivered all repeating schedules.
     repeated_until: TimeUs,
     /// The scheduled messages that the current log entry has stored, as ascending sequence ranges. They are grouped by
-    /// append time and timing.
-    pending: BTreeMap<(TimeUs, Timing), Vec<Range<u64>>>,
+    /// append time, timing and owner.
+    pending: BTreeMap<(TimeUs, Timing, Option<Owner>), Vec<Range<u64>>>,
 }
 
 impl Schedules {
@@ -60,7 +63,8 @@ impl Schedules {
     /// Collects the scheduled messages of a batch that has just been stored.
     pub fn collect(&mut self, schedules: &[pb::Schedule], batch: &StoredBatch) {
         for schedule in schedules {
-            let key = (batch.append_time, Timing::of(schedule));
+            let owner = schedule.owner.clone().map(|owner| (owner.user, owner.target));
+            let key = (batch.append_time, Timing::of(schedule), owner);
             add_runs(self.pending.entry(key).or_default(), batch, &schedule.runs);
         }
     }
@@ -68,8 +72,18 @@ impl Schedules {
     /// Writes timers for the collected messages. `posting` is the first sequence of the current log entry, and is used
     /// later to find the messages' subject index entries.
     pub fn flush(&mut self, sink: &mut dyn ShardSink, shard: ShardId, posting: Sequence) {
-        for ((stamped, timing), ranges) in std::mem::take(&mut self.pending) {
-            self.put(sink, shard, timing.first(stamped), (stamped, posting, timing), ranges);
+        for ((stamped, timing, owner), ranges) in std::mem::take(&mut self.pending) {
+            let schedule = pb::Schedule {
+                owner: owner.map(|(user, target)| pb::ScheduleOwner { user, target }),
+                ..timing.with(Vec::new())
+            };
+            self.put(
+                sink,
+                shard,
+                timing.first(stamped),
+                (stamped, posting, &schedule),
+                ranges,
+            );
         }
     }
 
@@ -84,7 +98,7 @@ impl Schedules {
         sink: &mut dyn ShardSink,
         shard: ShardId,
         at: TimeUs,
-        (stamped, posting, timing): (TimeUs, Sequence, Timing),
+        (stamped, posting, schedule): (TimeUs, Sequence, &pb::Schedule),
         ranges: Vec<Range<u64>>,
     ) {
         let Some(first) = ranges.first().map(|range| Sequence::new(range.start)) else {
@@ -93,7 +107,10 @@ impl Schedules {
         let record = pb::WaitingRecord {
             stamped_us: stamped.get(),
             posting: posting.get(),
-            schedule: Some(timing.with(runs_of(ranges))),
+            schedule: Some(pb::Schedule {
+                owner: schedule.owner.clone(),
+                ..Timing::of(schedule).with(runs_of(ranges))
+            }),
         };
         sink.put_due(shard, TimerKind::Delivery, at, first, Some(&record.encode_to_vec()));
         self.next_delivery = Some(self.next_delivery.map_or(at, |next| next.min(at)));
@@ -185,6 +202,12 @@ impl Schedules {
             work.add_lookup();
             let ((stored, posting), schedule) = schedule_of(shard, due, &raw)?;
             let timing = Timing::of(&schedule);
+            let rights = schedule.owner.as_ref().and(expire.rights.as_ref());
+            delivery.is_paused = rights.is_some_and(|rights| rights.denied.contains(&from.get()));
+            if !delivery.is_paused && rights.is_some_and(|rights| !rights.allowed.contains(&from.get())) {
+                next = Some(due);
+                break;
+            }
             sink.put_due(shard, TimerKind::Delivery, due, from, None);
             let mut left = store.retained_of(from, &schedule.runs);
             let stamped = stored.plus_us(stamp_correction(&expire.early, stored.get()));
@@ -199,7 +222,7 @@ impl Schedules {
                 begin = timing.next(origin, self.repeated_until);
             }
             if begin > now {
-                self.put(sink, shard, begin, (stored, posting, timing), left);
+                self.put(sink, shard, begin, (stored, posting, &schedule), left);
                 continue;
             }
             let mut repeating = Vec::new();
@@ -227,11 +250,11 @@ impl Schedules {
                 sink,
                 shard,
                 timing.next(origin, now),
-                (stored, posting, timing),
+                (stored, posting, &schedule),
                 repeating,
             );
             if !left.is_empty() {
-                self.put(sink, shard, due, (stored, posting, timing), left);
+                self.put(sink, shard, due, (stored, posting, &schedule), left);
                 next = Some(due);
                 break;
             }
@@ -254,7 +277,7 @@ impl Schedules {
         subjects: &mut Subjects,
         base: Sequence,
     ) -> Result<(), ViewError> {
-        let new = self.pending.iter().filter(|((_, timing), _)| timing.replaces);
+        let new = self.pending.iter().filter(|((_, timing, _), _)| timing.replaces);
         let mut new: Vec<Range<u64>> = new.flat_map(|(_, ranges)| ranges.clone()).collect();
         if new.is_empty() {
             return Ok(());

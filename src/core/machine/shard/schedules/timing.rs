@@ -35,6 +35,7 @@ impl Timing {
             replaces: self.replaces,
             ttl_us: self.ttl_us,
             runs,
+            owner: None,
         }
     }
 

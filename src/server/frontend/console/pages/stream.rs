@@ -85,7 +85,7 @@ impl Selected {
 
     /// Returns the consistency for reading messages. A linearizable read needs a quorum and an up-to-date copy.
     pub fn consistency(&self) -> v1::Consistency {
-        if self.stream.availability == Availability::Unavailable || self.stream.view.taken_over_by().is_some() {
+        if self.stream.availability == Availability::Unavailable || self.stream.view.lags_behind().is_some() {
             v1::Consistency::Local
         } else {
             v1::Consistency::Linearizable
@@ -97,7 +97,7 @@ impl Selected {
         html! {
             @if self.consistency() == v1::Consistency::Local {
                 (ui::notice(Tone::Warn, html! {
-                    "This stream has no quorum, or another cluster now writes it. The page was read from the "
+                    "This stream has no quorum, or another cluster writes it. The page was read from the "
                     "replicas that respond, and may be missing messages."
                 }))
             }

@@ -166,7 +166,8 @@ impl Batch<'_> {
             filters: request.multi_last.clone(),
             ..Default::default()
         };
-        let listed = read.subjects_before(account.context(), list, end, SUBJECTS_MAX).await?;
+        let context = account.context().on_local_copy();
+        let listed = read.subjects_before(&context, list, end, SUBJECTS_MAX).await?;
         let (end, mut subjects) = listed.ok_or_else(|| ApiError::new(413, 10003, "Too Many Results"))?;
         subjects.retain(|found| found.last > 0 || follows_replacements);
         self.up_to = (!subjects.is_empty()).then_some(end.saturating_sub(1).max(request.up_to_seq));
@@ -181,7 +182,7 @@ impl Batch<'_> {
                 messages: unsent.iter().take(PAGE_MESSAGES).map(selector).collect(),
                 ..Default::default()
             };
-            let (page, _memory) = read.get_many(account.context(), page).await?;
+            let (page, _memory) = read.get_many(&context, page).await?;
             for result in page.results {
                 let Some(wanted) = unsent.pop_front() else { break };
                 self.pending = unsent.len() as u64;

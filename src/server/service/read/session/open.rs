@@ -47,6 +47,7 @@ pub(super) async fn open(
             .broker
             .shards_of(&stream, &open.shards)
             .map_err(ServiceError::from)?;
+        handler.await_writer(&context, &stream, &accesses, consistency).await?;
         match resolve_start(&handler.broker, &stream, &mut accesses, open.start.clone(), consistency).await {
             Ok(starts) => break (stream, accesses, starts),
             Err(error) => handler.resolver.refresh_view_or_fail(error, &mut retries).await?,

@@ -1,0 +1,247 @@
+//! The *owners* of the settings that copy messages after their request has ended: sources and `republish`. A setting is
+//! paused while its owner does not have the rights that were needed to create it.
+//!
+//! A setting without an owner belongs to the cluster, and is never paused. The owner `NAME/` is the linked cluster itself.
+
+use mainstem_protocol::feature::Feature;
+
+use super::{StreamView, View};
+use crate::machine::meta::{AccessView, Resource, Route};
+use crate::model::access::{ANONYMOUS, split_user_name};
+use crate::model::subject::Filter;
+use crate::model::transform::is_function;
+use crate::wire::v1::{AccessMode, Action};
+use crate::wire::{internal as pb, jetstream, v1};
+
+/// The owner of a setting has lost a right that it needs.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "it is paused, because its owner {user:?} no longer has the right to {need}; grant that again, or run `mainstem stream \
+     adopt {stream}`"
+)]
+pub struct Paused {
+    stream: String,
+    user: String,
+    need: String,
+}
+
+impl Paused {
+    fn new(stream: &StreamView, user: &str, need: String) -> Self {
+        Self {
+            stream: stream.spec.name.clone(),
+            user: user.to_owned(),
+            need,
+        }
+    }
+}
+
+/// Returns a filter for the subjects that the destination of `republish` can produce. Each function produces one token.
+pub fn destination_filter(destination: &str) -> String {
+    let tokens = destination
+        .split('.')
+        .map(|token| if is_function(token) { "*" } else { token });
+    tokens.collect::<Vec<_>>().join(".")
+}
+
+/// Returns whether a closed cluster lets `user` perform `action` on the subjects of `filter`. An empty filter means all.
+fn is_granted(access: &AccessView, user: &str, action: Action, resource: Resource<'_>, filter: &str) -> bool {
+    if user.ends_with('/') {
+        return true;
+    }
+    let Some(account) = access
+        .account(user, Route::FromHome)
+        .filter(|account| !account.is_disabled())
+    else {
+        return false;
+    };
+    let wanted = Filter::parse(if filter.is_empty() { ">" } else { filter }).ok();
+    let mut granted = account
+        .grants(access, action, resource)
+        .flat_map(|grant| &grant.subjects);
+    account.is_admin()
+        || granted.any(|granted| granted.is_all() || wanted.as_ref().is_some_and(|wanted| granted.covers(wanted)))
+}
+
+fn is_operator(access: &AccessView, user: &str) -> bool {
+    is_granted(access, user, Action::Operate, Resource::Cluster, "")
+}
+
+fn owner_of<'a>(owners: &'a pb::Owners, source: &v1::StreamSource) -> Option<&'a str> {
+    let owner = owners
+        .sources
+        .iter()
+        .find(|owner| owner.source.as_ref() == Some(source))?;
+    Some(&owner.user)
+}
+
+fn republish_of(spec: &v1::StreamSpec) -> Option<v1::Republish> {
+    jetstream::republish(spec).ok().flatten()
+}
+
+impl StreamView {
+    fn source_owner(&self, source: &v1::StreamSource) -> Option<&str> {
+        owner_of(self.owners.as_deref()?, source)
+    }
+
+    fn republish_owner(&self) -> Option<&str> {
+        Some(self.owners.as_deref()?.republish.as_str()).filter(|user| !user.is_empty())
+    }
+}
+
+impl View {
+    /// Returns the owner of the settings and schedules that `user` creates, or `None` if they belong to the cluster. An
+    /// anonymous user owns nothing before the cluster is closed, because closing it would pause all that it has created.
+    pub fn owner_for<'a>(&self, user: &'a str) -> Option<&'a str> {
+        let is_unknown = split_user_name(user).1 == ANONYMOUS && self.access().mode() != AccessMode::Closed;
+        (Feature::Owners.is_active(self.feature_level()) && !is_unknown).then_some(user)
+    }
+
+    /// Returns the owners of a stream with the settings `spec`. `actor` owns the settings that `current` does not have.
+    /// Returns `None` if the stream has and had no owners.
+    pub fn owners_after(
+        &self,
+        current: Option<&StreamView>,
+        spec: &v1::StreamSpec,
+        actor: Option<&pb::Actor>,
+    ) -> Option<pb::Owners> {
+        let caller = actor.and_then(|actor| self.owner_for(&actor.user));
+        let mut owners = pb::Owners::default();
+        for source in &spec.sources {
+            let user = match current {
+                Some(current) if current.spec.sources.contains(source) => current.source_owner(source),
+                Some(_) | None => caller,
+            };
+            owners.sources.extend(user.map(|user| pb::SourceOwner {
+                source: Some(source.clone()),
+                user: user.to_owned(),
+            }));
+        }
+        let republisher = match (republish_of(spec), current) {
+            (None, _) => None,
+            (setting, Some(current)) if setting == republish_of(&current.spec) => current.republish_owner(),
+            (Some(_), _) => caller,
+        };
+        republisher.unwrap_or_default().clone_into(&mut owners.republish);
+        let had_owners = current.is_some_and(|current| current.owners.is_some());
+        (had_owners || owners != pb::Owners::default()).then_some(owners)
+    }
+
+    /// Fails if the owner of a source may no longer read it.
+    pub fn check_source_owner(&self, stream: &StreamView, source: &v1::StreamSource) -> Result<(), Paused> {
+        let access = self.access();
+        let (Some(user), AccessMode::Closed) = (stream.source_owner(source), access.mode()) else {
+            return Ok(());
+        };
+        // After a failover, a user of the former writer needs the same right as it did there.
+        let is_at_home = split_user_name(user).0 == Some(source.cluster.as_str());
+        let is_local =
+            || source.cluster.is_empty() || self.cluster().is_some_and(|own| own.cluster_name == source.cluster);
+        let resource = Resource::Stream(&stream.spec.namespace, &source.stream);
+        let may_read = is_granted(&access, user, Action::Read, resource, &source.filter);
+        if is_local() {
+            may_read.ok_or_else(|| Paused::new(stream, user, format!("read {}", source.stream)))
+        } else {
+            let may_copy = (is_at_home && may_read) || is_operator(&access, user);
+            may_copy.ok_or_else(|| Paused::new(stream, user, format!("use the link to {}", source.cluster)))
+        }
+    }
+
+    /// Fails if the owner of `republish` may no longer copy the stream's messages to the destination.
+    pub fn check_republish_owner(&self, stream: &StreamView) -> Result<(), Paused> {
+        let Some(user) = stream.republish_owner() else {
+            return Ok(());
+        };
+        let access = self.access();
+        if access.mode() != AccessMode::Closed {
+            return Ok(());
+        }
+        let Some(setting) = republish_of(&stream.spec) else {
+            return Ok(());
+        };
+        let (namespace, name) = (&stream.spec.namespace, &stream.spec.name);
+        if !is_granted(
+            &access,
+            user,
+            Action::Read,
+            Resource::Stream(namespace, name),
+            &setting.source,
+        ) {
+            return Err(Paused::new(stream, user, format!("read {name}")));
+        }
+        let destination = destination_filter(&setting.destination);
+        let may_publish = |resource| is_granted(&access, user, Action::Publish, resource, &destination);
+        let may_publish = may_publish(Resource::Core(namespace)) && may_publish(Resource::Stream(namespace, "*"));
+        may_publish.ok_or_else(|| Paused::new(stream, user, format!("publish {destination}")))
+    }
+
+    /// Returns whether the owner of a repeating schedule may still publish its deliveries.
+    pub fn may_deliver(&self, stream: &StreamView, owner: &pb::ScheduleOwner) -> bool {
+        let (access, resource) = (
+            self.access(),
+            Resource::Stream(&stream.spec.namespace, &stream.spec.name),
+        );
+        access.mode() != AccessMode::Closed
+            || is_granted(&access, &owner.user, Action::Publish, resource, &owner.target)
+    }
+
+    /// Describes the settings of a stream that have an owner.
+    pub fn describe_owners(&self, stream: &StreamView) -> Vec<v1::StreamOwner> {
+        let sources = stream.spec.sources.iter().filter_map(|source| {
+            Some(v1::StreamOwner {
+                user: stream.source_owner(source)?.to_owned(),
+                setting: format!("source {source}"),
+                paused: self.check_source_owner(stream, source).is_err(),
+            })
+        });
+        let republish = stream.republish_owner().map(|user| v1::StreamOwner {
+            user: user.to_owned(),
+            setting: "republish".to_owned(),
+            paused: self.check_republish_owner(stream).is_err(),
+        });
+        sources.chain(republish).collect()
+    }
+
+    /// Returns a stream's owners as other clusters name them. The cluster itself stands in for its operators, who are not
+    /// operators elsewhere.
+    pub fn owners_for_mirrors(&self, stream: &StreamView) -> Option<pb::Owners> {
+        let mut owners = stream.owners.as_deref()?.clone();
+        let (access, own) = (self.access(), self.cluster()?.cluster_name);
+        let users = owners.sources.iter_mut().map(|owner| &mut owner.user);
+        for user in users.chain([&mut owners.republish]) {
+            if user.is_empty() || user.contains('/') {
+                continue;
+            }
+            let name = if is_operator(&access, user) { "" } else { user.as_str() };
+            *user = format!("{own}/{name}");
+        }
+        Some(owners)
+    }
+
+    /// Returns the owners that a mirror must store when `cluster` has the owners `theirs`, or `None` if nothing changes.
+    pub fn inherited_owners(&self, mirror: &StreamView, cluster: &str, theirs: &pb::Owners) -> Option<pb::Owners> {
+        let is_origin = |copy: &pb::StreamCopy| copy.role() == pb::CopyRole::Mirror && copy.cluster == cluster;
+        if !mirror.copy.as_ref().is_some_and(is_origin) || !Feature::Owners.is_active(self.feature_level()) {
+            return None;
+        }
+        let own = self.cluster()?.cluster_name;
+        let localize =
+            |user: &str, current: Option<&str>| match user.strip_prefix(&own).and_then(|rest| rest.strip_prefix('/')) {
+                // Only this cluster knows which of its operators is the owner.
+                Some("") => current.unwrap_or(user).to_owned(),
+                Some(name) => name.to_owned(),
+                None => user.to_owned(),
+            };
+        let mut owners = pb::Owners {
+            sources: Vec::new(),
+            republish: localize(&theirs.republish, mirror.republish_owner()),
+        };
+        for owner in &theirs.sources {
+            let source = crate::mirrors::localize_source(owner.source.as_ref()?, (cluster, &own));
+            owners.sources.push(pb::SourceOwner {
+                user: localize(&owner.user, mirror.source_owner(&source)),
+                source: Some(source),
+            });
+        }
+        (mirror.owners.as_deref() != Some(&owners)).then_some(owners)
+    }
+}

@@ -1,0 +1,89 @@
+//! The read barrier of a mirror. Like Raft's ReadIndex, it asks the writer for its position, and waits until the local copy
+//! has reached it. The messages therefore cross the link only once, and the link needs no further right.
+
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::time::timeout;
+
+use super::Mirrors;
+use crate::broker::Consistency;
+use crate::broker::error::ReadError;
+use crate::control::operations::BarrierError;
+use crate::control::view::StreamView;
+use crate::error::CallError;
+use crate::machine::Epochs;
+use crate::raft::Positions;
+use crate::source::BEYOND_TAIL;
+use crate::wire::internal as pb;
+
+/// Time that a read waits for the writer's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time that a read then waits for the mirror.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns whether a mirror has the messages and the deletions of the writer's state `frame`.
+fn has_reached(at: &Positions, frame: &pb::FollowFrame) -> bool {
+    let deleted = |tail: u64, messages: u64| tail.saturating_sub(messages);
+    // An earlier release does not report its messages.
+    let has_deletions =
+        frame.copy.is_none() || deleted(at.tail.get(), at.messages) >= deleted(frame.tail, frame.messages);
+    // A mirror that awaits replacements can have an old value of a key whose later value it has passed.
+    let tail = if at.standby.complete_at > at.tail {
+        at.standby.complete_tail
+    } else {
+        at.tail
+    };
+    tail.get() >= frame.tail && has_deletions
+}
+
+impl Mirrors {
+    /// Waits until these shards have every change that the stream's writer had acknowledged before this call.
+    pub(crate) async fn barrier(&self, stream: &StreamView, shards: Vec<u32>) -> Result<(), BarrierError> {
+        let barriers = shards.into_iter().map(|shard| self.shard_barrier(stream, shard));
+        try_join_all(Vec::from_iter(barriers)).await.map(drop)
+    }
+
+    async fn shard_barrier(&self, stream: &StreamView, shard: u32) -> Result<(), BarrierError> {
+        let origin = stream.lags_behind().unwrap_or_default();
+        let request = pb::FollowRequest {
+            stream_id: stream.id.to_string(),
+            shard,
+            from: BEYOND_TAIL,
+            probe: true,
+            deleted_from: Some(BEYOND_TAIL),
+            ..pb::FollowRequest::default()
+        };
+        let frame = timeout(RESPONSE_TIMEOUT, self.links.probe_writer(origin, request)).await;
+        let frame = frame.unwrap_or(Err(CallError::NoResponse(RESPONSE_TIMEOUT)));
+        if let Err(CallError::Status(cause)) = frame {
+            let cluster = origin.to_owned();
+            return Err(BarrierError::Rejected { cluster, cause });
+        }
+        let frame = frame.map_err(|error| BarrierError::unreachable(origin, error))?;
+        match timeout(CATCH_UP_TIMEOUT, self.catch_up(stream, shard, frame)).await {
+            Ok(Ok(true)) => Ok(()),
+            Ok(Ok(false) | Err(_)) | Err(_) => Err(BarrierError::Behind {
+                cluster: origin.to_owned(),
+            }),
+        }
+    }
+
+    /// Waits until a shard has reached the writer's state `frame`. Returns false if the mirror has other shards or messages.
+    async fn catch_up(&self, stream: &StreamView, shard: u32, frame: pb::FollowFrame) -> Result<bool, ReadError> {
+        let broker = &self.local.broker;
+        let Ok(access) = broker.shard(stream, shard) else {
+            return Ok(false);
+        };
+        let access = broker.replicas().ready(&access, Consistency::Linearizable).await?;
+        let mut reader = broker.replicas().reader(&access, access.positions().tail, None);
+        while !has_reached(&reader.positions(), &frame) {
+            reader.changed().await;
+        }
+        let Some(copy) = frame.copy else {
+            return Ok(true);
+        };
+        let (tail, epochs) = (reader.positions().tail, broker.mirroring().epochs_of(&access).await?);
+        Ok(copy.shards as usize <= stream.shards.len() && epochs.is_part_of(tail, &Epochs::of(frame.epochs)))
+    }
+}

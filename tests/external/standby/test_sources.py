@@ -1,0 +1,82 @@
+"""Streams that copy work queues and interest streams, and sources that delete messages too early."""
+
+from deployment import create_stream, eventually
+
+JOBS = [f"job{index}" for index in range(20)]
+
+
+def publish(region, stream, payloads=JOBS):
+    for payload in payloads:
+        region.client.publish(stream, payload)
+
+
+def is_empty(region, stream):
+    return region.client.stream(stream).messages == 0
+
+
+def test_an_interest_stream_without_consumers_waits_for_its_copies(deployment):
+    eu = deployment.add("eu")
+    # The source can be created before or after the stream that copies it.
+    eu.run("stream create early --source events")
+    eu.run("stream create events --retention interest")
+    eu.run("stream create late --source events")
+    publish(eu, "events")
+    eventually(lambda: eu.payloads("early") == eu.payloads("late") == JOBS)
+    eventually(lambda: is_empty(eu, "events"))
+
+
+def test_a_work_queue_keeps_finished_jobs_for_a_remote_copy(deployment):
+    eu, us = deployment.add("eu"), deployment.add("us")
+    eu.client.create_stream("jobs", retention="work_queue")
+    eu.client.create_consumer("jobs", "workers")
+    us.run("stream create archive --source eu:jobs")
+    assert "sources in cluster us" in eu.run("stream info jobs")
+    us.run("gateway pause eu")
+    publish(eu, "jobs", [*JOBS, "open"])
+    assert eu.finish_jobs("jobs", "workers", len(JOBS)) == JOBS
+    eu.kill()
+    eu.start()
+    us.run("gateway resume eu")
+    eventually(lambda: us.payloads("archive") == [*JOBS, "open"])
+    eventually(lambda: eu.payloads("jobs") == ["open"])
+
+    # A source that is removed during an outage ends its hold afterwards.
+    us.run("gateway pause eu")
+    publish(eu, "jobs", ["last"])
+    assert sorted(eu.finish_jobs("jobs", "workers", 1)) in (["last"], ["open"])
+    us.run("stream rm archive --yes")
+    assert eu.payloads("jobs") == ["open", "last"]
+    us.run("gateway resume eu")
+    eventually(lambda: len(eu.payloads("jobs")) == 1)
+
+
+def test_a_promoted_work_queue_waits_for_a_copy_in_the_former_region(deployment, regions):
+    eu, us = regions
+    create_stream(eu, us, "jobs", durability="quorum", retention="work_queue")
+    eu.client.create_consumer("jobs", "workers")
+    eu.run("stream create archive --source jobs")
+    eventually(lambda: "sources in cluster eu" in us.run("stream info jobs", succeeds=None))
+    us.run("mirror promote jobs")
+    deployment.cut(eu, us)
+    publish(us, "jobs")
+    assert us.finish_jobs("jobs", "workers", len(JOBS)) == JOBS
+    deployment.heal(eu, us)
+    eventually(lambda: eu.payloads("archive") == JOBS)
+    eventually(lambda: is_empty(us, "jobs"))
+
+
+def test_a_gap_from_a_limit_counts_as_skipped_and_fails_health(deployment):
+    eu, us = deployment.add("eu"), deployment.add("us")
+    eu.client.create_stream("clicks", max_messages=5)
+    us.run("stream create archive --source eu:clicks")
+    publish(eu, "clicks", ["first"])
+    eventually(lambda: us.payloads("archive") == ["first"])
+    us.run("gateway pause eu")
+    publish(eu, "clicks")
+    us.run("gateway resume eu")
+    eventually(lambda: us.payloads("archive") == ["first", *JOBS[-5:]])
+    [source] = us.call("GatewayService/ListMirrors", name="archive")["sources"]
+    assert source["skipped"] == "15"
+    assert "has skipped up to 15 messages" in us.run("cluster health", succeeds=False)
+    us.run("stream edit archive --description checked")
+    eventually(lambda: "skipped" not in us.run("cluster health", succeeds=None))
