@@ -59,12 +59,13 @@ async fn tail_resumes_on_a_mirror_that_lags_behind_a_failover() {
     let mut source = Source::open(&http(&us.node), ORDERS, "").await;
     assert_eq!(source.backlog("payload").await, ["first", "second"]);
 
-    Source::connect(&http(&ap.node), ORDERS, &source.last_id)
+    let local = format!("{ORDERS}?consistency=local");
+    Source::connect(&http(&ap.node), &local, &source.last_id)
         .await
         .fails_with("HANDING_OVER")
         .await;
     run(&us.node, "pub orders third");
     run(&ap.node, "gateway resume eu");
-    let mut resumed = Source::open(&http(&ap.node), ORDERS, &source.last_id).await;
+    let mut resumed = Source::open(&http(&ap.node), &local, &source.last_id).await;
     assert_eq!(resumed.expect("message").await[0]["payload"], "third");
 }

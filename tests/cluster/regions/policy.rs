@@ -168,7 +168,7 @@ async fn policy_neither_recreates_removed_mirrors_nor_deletes_mirrors() {
         "unprotected: the local mirror is a copy of an earlier stream",
     )
     .await;
-    expect(&us, "sub gone --raw", 0, "kept");
+    expect(&us, "sub gone --raw --consistency local", 0, "kept");
 
     // Removing the outdated mirror does not exclude the new stream that has its name.
     run(&us, "stream rm gone --now --yes", 0);

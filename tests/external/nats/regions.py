@@ -25,8 +25,8 @@ def says(server: Server, line: str, key: Path | None = None) -> str:
     return done.stdout + done.stderr
 
 
-def mirrored(server: Server, stream: str) -> str:
-    return cli(server.address, "--key-file", f"{server.folder}/admin.key", "sub", stream, "--raw")
+def mirrored(server: Server, stream: str, *flags: str) -> str:
+    return cli(server.address, "--key-file", f"{server.folder}/admin.key", "sub", stream, "--raw", *flags)
 
 
 def key_of(server):

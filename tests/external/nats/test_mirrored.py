@@ -83,7 +83,7 @@ def test_forced_failover_keeps_acks_and_locks_with_a_third_region(raised, tmp_pa
             holder.kill()
         us.kill()
         assert "STANDBY_UNAVAILABLE" in says(eu, "pub orders second --msg-id 2")
-        assert mirrored(ap, "orders").split() == ["first"]
+        assert mirrored(ap, "orders", "--consistency=local").split() == ["first"]
         eu.kill()
         assert 'only its standby "us"' in says(ap, "mirror promote orders --force --yes")
         us.start()
@@ -96,7 +96,8 @@ def test_forced_failover_keeps_acks_and_locks_with_a_third_region(raised, tmp_pa
         admin(eu, "region failback --from us --yes")
         until(lambda: "mirrored to us" in says(eu, "stream info orders"))
         until(lambda: "aside" not in says(eu, "stream ls"))
-        until(lambda: all(mirrored(one, "orders").split() == ["first", "third", "second"] for one in (eu, us, ap)))
+        for one in (eu, us, ap):
+            until(lambda one=one: mirrored(one, "orders", "--consistency=local") == "first\nthird\nsecond\n")
 
 
 def test_gets_are_marked_stale_while_the_standby_may_have_taken_over(raised):

@@ -20,6 +20,7 @@ import mainstem
 from servers import ANY_PORT, Server, cli, program, until
 from support import TIMEOUT, listener, run
 
+PROMOTION_GAP = 100_000
 Json = dict[str, Any]
 
 
@@ -265,18 +266,19 @@ async def test_copies_continue_after_a_forced_failover(tmp_path: Path) -> None:
         eu.kill()
         for name in names:
             cli(us.address, "mirror", "promote", name, "--force", "--yes")
+        second = 2 + PROMOTION_GAP
         async with await nats.connect(us.nats) as nc:
             await nc.request("log", b"two", TIMEOUT)
             for name in names:
-                await reaches(nc, name, 2)
-                assert (await nc.jetstream(timeout=TIMEOUT).get_msg(name, 2)).data == b"two"
+                await reaches(nc, name, second)
+                assert (await nc.jetstream(timeout=TIMEOUT).get_msg(name, second)).data == b"two"
             await ok(nc, "STREAM.CREATE.mirrored", name="mirrored", mirror={"name": "log"})
             await ok(nc, "STREAM.UPDATE.mirrored", name="mirrored", mirror={"name": "log"}, description="edited")
             await ok(nc, "STREAM.CREATE.sourced", name="sourced", sources=[{"name": "log"}])
             await ok(nc, "STREAM.UPDATE.sourced", name="sourced", sources=[{"name": "log"}], description="edited")
             await nc.request("log", b"three", TIMEOUT)
-            await reaches(nc, "sourced", 3)
-            assert (await nc.jetstream(timeout=TIMEOUT).get_msg("sourced", 3)).data == b"three"
+            await reaches(nc, "sourced", second + 1)
+            assert (await nc.jetstream(timeout=TIMEOUT).get_msg("sourced", second + 1)).data == b"three"
             both = [{"name": "log", "external": {"api": "$JS.eu.API"}}, {"name": "log"}]
             edited = await ok(nc, "STREAM.UPDATE.sourced", name="sourced", sources=both)
             assert len(edited["config"]["sources"]) == 2

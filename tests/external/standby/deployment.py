@@ -20,6 +20,8 @@ from network import Proxy, Route, caller_pid, dial
 from servers import ANY_PORT, Server, program
 
 POLL_INTERVAL = 0.1
+# The number of sequences that a short shard leaves unused after a recovery or a forced promotion.
+GAP = 100_000
 
 
 def holds_within(seconds: float, condition: Callable[[], object], interval: float = POLL_INTERVAL) -> bool:

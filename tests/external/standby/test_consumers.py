@@ -273,9 +273,9 @@ def test_start_per_subject_keeps_a_value_whose_successor_is_lost(deployment, reg
     feed.set(rate=1_500_000)
     eventually(lambda: us.client.consumers("orders"), interval=0.01)
     deployment.lose(eu)
+    assert us.tail("orders") < 16
     us.client.promote_mirror("orders", force=True)
 
-    assert us.tail("orders") < 16
     assert us.finish_jobs("orders", "cache", 2) == ["a", "b"]
 
 

@@ -11,7 +11,7 @@ import grpc
 import pytest
 from google.protobuf.json_format import MessageToDict, ParseDict
 
-from deployment import create_bucket, create_stream, eventually
+from deployment import GAP, create_bucket, create_stream, eventually
 from kafka_producer import EARLIEST, LATEST, KafkaProducer
 from mainstem import Client
 from mainstem.v1.decoded_pb2 import TailRequest
@@ -83,7 +83,7 @@ def test_watch_delivers_a_value_whose_replacement_is_lost(deployment, regions):
 
 
 @pytest.mark.parametrize("durability", ["mirrored", "quorum"])
-def test_resumed_watch_receives_the_changes_that_reuse_lost_sequences(deployment, regions, durability):
+def test_resumed_watch_receives_the_changes_that_follow_lost_sequences(deployment, regions, durability):
     eu, us = regions
     bucket = create_bucket(eu, us, "state", durability)
     bucket.put("old", "x")
@@ -99,7 +99,7 @@ def test_resumed_watch_receives_the_changes_that_reuse_lost_sequences(deployment
 
     resumed = tail(us, **watch, start={"cursor": opened["cursor"]}, watch={"snapshotEnd": opened["snapshotEnd"]})
     # A snapshot omits delete markers.
-    assert [one["sequence"] for frame in resumed for one in frame.get("messages", [])] == ["2"]
+    assert [one["sequence"] for frame in resumed for one in frame.get("messages", [])] == [str(GAP + 2)]
 
 
 def test_no_position_passes_unconfirmed_messages_that_were_deleted(deployment):
@@ -169,7 +169,7 @@ def test_watch_that_has_resumed_at_the_mirror_reloads_after_the_promotion(deploy
     eventually(lambda: us.tail("KV_state") == 2)
     deployment.cut(eu, us)
     eu.client.bucket("state").put("key", "lost")
-    command = [eu.binary, "-s", f"{eu.address},{us.address}", "kv", "watch", "state"]
+    command = [eu.binary, "-s", f"{eu.address},{us.address}", "kv", "watch", "state", "--consistency=local"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as watch:
         try:
             assert any("lost" in line for line in watch.stdout)

@@ -6,11 +6,9 @@ import subprocess
 
 import pytest
 
-from deployment import eventually
+from deployment import GAP, eventually
 from mainstem import Message
 from servers import cli, program, split_first_shard
-
-GAP = 100_000
 
 
 @contextlib.contextmanager

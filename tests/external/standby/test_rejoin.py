@@ -186,8 +186,8 @@ def test_rejoined_region_can_be_promoted_after_its_first_confirmation(deployment
     eu.wait_for_takeover("orders")
     eu.run("mirror rejoin orders --yes")
     eventually(lambda: us.client.publish("orders", "later").mirrored, interval=0.02)
-    tail = us.tail("orders")
+    expected = us.payloads("orders")
     deployment.lose(us)
 
     eu.client.promote_mirror("orders", force=True)
-    assert eu.tail("orders") == tail
+    assert eu.payloads("orders") == expected
