@@ -5,7 +5,7 @@ import json
 import pytest
 
 from deployment import eventually
-from mainstem import Client, MainstemError
+from mainstem import Client, MainstemError, Source
 
 
 def close(region, folder):
@@ -40,7 +40,7 @@ def test_a_source_pauses_until_an_entitled_user_adopts_it(deployment, tmp_path):
         close(eu, tmp_path) as admin,
         create_user(eu, tmp_path, "bob", "read payments", "manage,read copy") as bob,
     ):
-        bob.create_stream("copy", sources=["payments"])
+        bob.create_stream("copy", sources=[Source("payments")])
         admin.publish("payments", "before")
         eventually(lambda: payloads(bob, "copy") == ["before"])
         eu.run("revoke bob read payments")
@@ -50,7 +50,7 @@ def test_a_source_pauses_until_an_entitled_user_adopts_it(deployment, tmp_path):
         assert "PAUSED" in eu.run("stream info copy")
 
         # Neither the former owner nor an edit of other settings resumes it.
-        admin.update_stream("copy", description="edited", sources=["payments"])
+        admin.update_stream("copy", description="edited", sources=[Source("payments")])
         eu.key_file, admin_key = tmp_path / "bob", eu.key_file
         assert "payments" in eu.run("stream adopt copy", succeeds=False)
         eu.key_file = admin_key
@@ -67,8 +67,8 @@ def test_a_promotion_resumes_no_paused_source(regions, tmp_path):
         close(us, tmp_path) as standby,
         create_user(eu, tmp_path, "bob", "read payments", "manage copy") as bob,
     ):
-        bob.create_stream("copy", sources=["payments"])
-        admin.create_stream("archive", sources=["payments"])
+        bob.create_stream("copy", sources=[Source("payments")])
+        admin.create_stream("archive", sources=[Source("payments")])
         eu.run("revoke bob read payments")
         for stream in ("copy", "archive"):
             eventually(lambda stream=stream: "owns source" in us.run(f"stream info {stream}", succeeds=None))

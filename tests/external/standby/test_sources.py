@@ -27,7 +27,7 @@ def test_an_interest_stream_without_consumers_waits_for_its_copies(deployment):
 
 def test_a_work_queue_keeps_finished_jobs_for_a_remote_copy(deployment):
     eu, us = deployment.add("eu"), deployment.add("us")
-    eu.client.create_stream("jobs", retention="work_queue")
+    eu.client.create_stream("jobs", retention="work-queue")
     eu.client.create_consumer("jobs", "workers")
     us.run("stream create archive --source eu:jobs")
     assert "sources in cluster us" in eu.run("stream info jobs")
@@ -43,16 +43,16 @@ def test_a_work_queue_keeps_finished_jobs_for_a_remote_copy(deployment):
     # A source that is removed during an outage ends its hold afterwards.
     us.run("gateway pause eu")
     publish(eu, "jobs", ["last"])
-    assert sorted(eu.finish_jobs("jobs", "workers", 1)) in (["last"], ["open"])
+    assert sorted(eu.finish_jobs("jobs", "workers", 2)) == ["last", "open"]
     us.run("stream rm archive --yes")
-    assert eu.payloads("jobs") == ["open", "last"]
+    eventually(lambda: eu.payloads("jobs") == ["last"])
     us.run("gateway resume eu")
-    eventually(lambda: len(eu.payloads("jobs")) == 1)
+    eventually(lambda: is_empty(eu, "jobs"))
 
 
 def test_a_promoted_work_queue_waits_for_a_copy_in_the_former_region(deployment, regions):
     eu, us = regions
-    create_stream(eu, us, "jobs", durability="quorum", retention="work_queue")
+    create_stream(eu, us, "jobs", durability="quorum", retention="work-queue")
     eu.client.create_consumer("jobs", "workers")
     eu.run("stream create archive --source jobs")
     eventually(lambda: "sources in cluster eu" in us.run("stream info jobs", succeeds=None))
