@@ -166,6 +166,7 @@ impl StreamAdmin {
         }
         let is_remembered = Feature::Declarations.is_active(view.feature_level());
         let declaration = is_remembered.then(|| pb::Declaration::of_stream(&requested, &spec));
+        let owners = view.owners_after(None, &spec, origin.actor.as_ref());
         let outcome = self
             .catalog
             .propose_as(
@@ -174,6 +175,7 @@ impl StreamAdmin {
                     stream_id: uuid::Uuid::now_v7().simple().to_string(),
                     spec: Some(spec.clone()),
                     declaration,
+                    owners,
                     ..pb::CreateStream::default()
                 }),
             )
@@ -297,7 +299,7 @@ impl StreamAdmin {
         let deadline = tokio::time::Instant::now() + CONFLICT_TIMEOUT;
         let outcome = loop {
             let planned = self
-                .plan_update(&namespace, &requested, paths, (stream_id, expected_revision))
+                .plan_update(&namespace, &requested, paths, (stream_id, expected_revision), &origin)
                 .await;
             let outcome = match planned {
                 Ok(update) => self.propose_update(&origin, update).await?,
@@ -424,6 +426,7 @@ impl StreamAdmin {
         requested: &v1::StreamSpec,
         paths: &[String],
         (stream_id, expected_revision): (&str, Option<u64>),
+        origin: &Origin,
     ) -> Result<pb::UpdateStream, AdminError> {
         // Run a read barrier, because a stale copy of the catalog could map the name to a stream that has since been
         // replaced.
@@ -469,6 +472,10 @@ impl StreamAdmin {
             return Err(AdminError::Invalid(why.to_owned()));
         }
         Ok(pb::UpdateStream {
+            owners: self
+                .local
+                .view
+                .owners_after(Some(&current), &spec, origin.actor.as_ref()),
             inherited: self.override_options(&current, paths),
             standby_change: self.defer_standby(&current, &mut spec, paths),
             namespace: namespace.to_owned(),
