@@ -187,7 +187,8 @@ features! {
     LastingSchedules = 7, "Neither the age limit nor an ordinary publish ends a schedule.";
     Declarations = 7, "`ensure_` calls apply a changed declaration, and keep an operator's edits otherwise.";
     OrderedConsumers = 7, "An exclusive consumer keeps its order after a failure, and a backoff never shortens the ack wait.";
-    Owners = 7, "A source, schedule, mirror or `republish` stops when its owner loses the right that it needs.";
+    Owners = 7, "A source, `republish` or repeating schedule pauses when its owner loses the right that it needs.";
+    WithdrawnCredentials = 7, "A restore omits the credentials of removed users.";
     SourceRetention = 7, "Acks delete no message that a source has yet to copy.";
     PromotionGap = 7, "A forced promotion reuses no sequence.";
 }

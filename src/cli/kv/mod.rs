@@ -13,6 +13,7 @@ use super::confirm::confirm;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::output::{self, Format, FormatArg, printable};
+use super::subscribe::ConsistencyArg;
 use super::units::{self, show_time_us};
 use crate::client::model::micros;
 use crate::client::{BucketName, Client, ClientError, Entry, WatchEvent, WatchFrom, reason};
@@ -45,7 +46,7 @@ struct GetArgs {
     #[arg(long)]
     raw: bool,
     #[command(flatten)]
-    consistency: crate::subscribe::ConsistencyArg,
+    consistency: ConsistencyArg,
     #[command(flatten)]
     format: FormatArg,
 }
@@ -87,6 +88,8 @@ struct WatchArgs {
     /// Mark the end of the current values on standard output: `{"caught_up":true}` with --jsonl, otherwise `caught up`
     #[arg(long)]
     caught_up: bool,
+    #[command(flatten)]
+    consistency: ConsistencyArg,
 }
 
 #[derive(Debug, Subcommand)]
@@ -113,6 +116,8 @@ enum KvCommand {
         #[arg(default_value = ">")]
         filter: String,
         #[command(flatten)]
+        consistency: ConsistencyArg,
+        #[command(flatten)]
         format: FormatArg,
     },
     /// List the keys of a bucket
@@ -122,6 +127,8 @@ enum KvCommand {
         /// List only keys that match this filter, e.g. `shop.*`
         #[arg(default_value = ">")]
         filter: String,
+        #[command(flatten)]
+        consistency: ConsistencyArg,
         #[command(flatten)]
         format: FormatArg,
     },
@@ -144,6 +151,8 @@ enum KvCommand {
     History {
         #[command(flatten)]
         which: KeyRef,
+        #[command(flatten)]
+        consistency: ConsistencyArg,
         #[command(flatten)]
         format: FormatArg,
     },
@@ -343,6 +352,7 @@ fn read_value(key: &str) -> Result<Vec<u8>, Failure> {
 
 impl WatchArgs {
     async fn run(self, client: &Client) -> Result<(), Failure> {
+        let client = &client.clone().with_consistency(self.consistency.get());
         let from = match (self.new, self.history) {
             (true, _) => WatchFrom::Now,
             (false, true) => WatchFrom::History,
@@ -383,9 +393,15 @@ impl KvArgs {
             KvCommand::Ls {
                 bucket: Some(bucket),
                 filter,
+                consistency,
                 format,
             }
-            | KvCommand::Keys { bucket, filter, format } => list_keys(&client, &bucket, &filter, format).await,
+            | KvCommand::Keys {
+                bucket,
+                filter,
+                consistency,
+                format,
+            } => list_keys(&client.with_consistency(consistency.get()), &bucket, &filter, format).await,
             KvCommand::Get(args) => args.run(&client).await,
             KvCommand::Put(args) => args.run(&client).await,
             KvCommand::Update { which, value, revision } => {
@@ -398,7 +414,12 @@ impl KvArgs {
                 };
                 args.run(&client).await
             }
-            KvCommand::History { which, format } => {
+            KvCommand::History {
+                which,
+                consistency,
+                format,
+            } => {
+                let client = client.with_consistency(consistency.get());
                 let history = client.bucket(&which.bucket).history(&which.key).await;
                 let history = history.map_err(|error| failure(&which.bucket, error))?;
                 if format.format == Format::Json {

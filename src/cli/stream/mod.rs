@@ -37,7 +37,7 @@ use super::suggest;
 use super::units::{self, show_duration_us, show_time_us};
 use crate::client::Client;
 use crate::client::model::micros;
-use crate::client::proto::{Stream, StreamState};
+use crate::client::proto::{Stream, StreamSpec, StreamState};
 
 /// Create, inspect, edit and remove streams
 #[derive(Debug, Args)]
@@ -83,6 +83,13 @@ enum StreamCommand {
     /// Both cases ask for confirmation in a terminal. Without a terminal, they need --yes.
     #[command(alias = "update")]
     Edit(Box<EditArgs>),
+    /// Become the owner of a stream's sources and of its `republish` setting, which resumes the paused ones
+    ///
+    /// These settings use their owner's rights, and pause when the owner loses them. You need the rights to create them.
+    Adopt {
+        /// Stream name
+        name: String,
+    },
     /// Move a stream's subjects to a new stream with the same settings and consumers, but other shards
     ///
     /// With limits retention, the messages are copied first. Publishes fail briefly during the switch. Repeat the command to
@@ -204,6 +211,12 @@ impl StreamArgs {
                     mention_removed(&client, &name).await;
                 }
                 Ok(())
+            }
+            StreamCommand::Adopt { name } => {
+                let mut spec = StreamSpec::default();
+                spec.name = name;
+                let stream = client.update_stream(spec, vec!["owner".to_owned()], None).await?;
+                output::data(show::describe(&stream).as_bytes())
             }
             StreamCommand::Ls {
                 prefix,

@@ -85,6 +85,7 @@ class Client(Live):
         config = Config.of(servers, **settings)
         self._connection = Connection(config)
         self._namespace = config.namespace
+        self._consistency = config.consistency
         self._combiner = Combiner(self._connection)
 
     @property
@@ -267,12 +268,11 @@ class Client(Live):
     async def get_last(self, stream: str, subject: str, *, from_writer: bool = False) -> StoredMessage | None:
         """Returns the last message on this subject or filter, or None. All matches must map to the same shard.
 
-        With `from_writer`, raises an error instead of reading from a mirror, which can lag.
+        With `from_writer`, the stream's writer serves the read, whatever the client's `consistency` is.
         """
         by = read_pb2.GetLastBySubject(subject=subject)
-        request = read_pb2.GetRequest(last_by_subject=by, consistency="CONSISTENCY_WRITER" if from_writer else None)
         try:
-            return await self._get(stream, request)
+            return await self._get(stream, read_pb2.GetRequest(last_by_subject=by), from_writer=from_writer)
         except MessageNotFound:
             return None
 
@@ -282,7 +282,9 @@ class Client(Live):
         left = list(subjects)
         while left:
             by = [read_pb2.GetBy(last_by_subject=read_pb2.GetLastBySubject(subject=subject)) for subject in left[:1000]]
-            request = read_pb2.GetManyRequest(namespace=self._namespace, stream=stream, messages=by)
+            request = read_pb2.GetManyRequest(
+                namespace=self._namespace, stream=stream, messages=by, consistency=self._consistency
+            )
             response = await self._connection.call(rpc.GET_MANY, request, stream=stream)
             if response.HasField("leader"):
                 self._connection.follow(stream, response.leader)
@@ -313,7 +315,9 @@ class Client(Live):
 
     async def subjects(self, stream: str, filters: str | Iterable[str] = ()) -> list[SubjectInfo]:
         """Lists the subjects that have messages, with their counts. `filters` restricts the list."""
-        request = read_pb2.ListSubjectsRequest(namespace=self._namespace, stream=stream, filters=filters_of(filters))
+        request = read_pb2.ListSubjectsRequest(
+            namespace=self._namespace, stream=stream, filters=filters_of(filters), consistency=self._consistency
+        )
         found: list[SubjectInfo] = []
         while True:
             page = await self._connection.call(rpc.LIST_SUBJECTS, request, stream=stream)
@@ -322,8 +326,9 @@ class Client(Live):
                 return found
             request.after = page.next
 
-    async def _get(self, stream: str, request: read_pb2.GetRequest) -> StoredMessage:
-        request.namespace, request.stream = self._namespace, stream
+    async def _get(self, stream: str, request: read_pb2.GetRequest, *, from_writer: bool = False) -> StoredMessage:
+        consistency = "CONSISTENCY_WRITER" if from_writer else self._consistency
+        request.MergeFrom(read_pb2.GetRequest(namespace=self._namespace, stream=stream, consistency=consistency))
         response = await self._connection.call(rpc.GET, request, stream=stream)
         if response.HasField("leader"):
             self._connection.follow(stream, response.leader)

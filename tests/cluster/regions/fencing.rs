@@ -127,7 +127,7 @@ async fn consumers_in_a_fenced_region_are_redirected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn disconnected_mirror_is_unhealthy_but_serves_reads() {
+async fn disconnected_mirror_is_unhealthy_but_serves_local_reads() {
     let (mut eu, us) = mirrored_orders().await;
     us.says("stream create all --source eu:orders");
     us.wait_for_messages("all", 1).await;
@@ -137,7 +137,9 @@ async fn disconnected_mirror_is_unhealthy_but_serves_reads() {
     wait_for_output(&us.node, "cluster health", "stream all cannot read its source").await;
     let said = us.says("cluster health --ignore-mirrors");
     assert!(said.starts_with("healthy"), "{said}");
-    assert_eq!(us.read(ORDERS).await.len(), 1);
+    assert!(us.says("sub orders --consistency local").contains("old"));
+    let refused = us.node.api().await.read_all(ORDERS).await.unwrap_err();
+    assert_eq!(refused.reason, "CLUSTER_UNREACHABLE");
 
     eu.node.restart().await;
     until_healthy(&us).await;

@@ -57,8 +57,8 @@ fn ordinary_message_on_the_name_of_a_schedule_is_rejected() {
     );
 }
 
-/// Schedules a message every two seconds in a shard with an age limit of five. Returns the seconds at which it is delivered.
-fn deliveries(level: u32, seconds: impl IntoIterator<Item = u64>) -> Vec<u64> {
+/// Schedules a message every two seconds, from second 100, in a shard with an age limit of five.
+fn aging(level: u32, owner: Option<pb::ScheduleOwner>) -> Replica {
     let mut replica = replica(level, Some(5 * SECOND));
     let mut builder = BatchBuilder::new();
     let fields = RecordFields {
@@ -67,11 +67,18 @@ fn deliveries(level: u32, seconds: impl IntoIterator<Item = u64>) -> Vec<u64> {
         ..RecordFields::default()
     };
     builder.push(&fields).unwrap();
-    let schedule = pb::PublishItem {
+    let mut schedule = pb::PublishItem {
         batch: builder.build(Codec::None).unwrap(),
         ..item(&[named("timer", "", REPEATING)])
     };
+    schedule.instructions.as_mut().unwrap().schedules[0].owner = owner;
     replica.publish_items(100 * SECOND, vec![schedule]);
+    replica
+}
+
+/// Returns the seconds after its publish at which such a schedule is delivered.
+fn deliveries(level: u32, seconds: impl IntoIterator<Item = u64>) -> Vec<u64> {
+    let mut replica = aging(level, None);
     let mut times = Vec::new();
     for second in seconds {
         let tail = replica.shard().tail();
@@ -93,5 +100,27 @@ fn repeating_schedule_outlasts_the_age_limit_and_keeps_its_times() {
         deliveries(7, [2, 61, 62, 63, 64]),
         [2, 61, 62, 64],
         "an outage is longer than the limit"
+    );
+}
+
+#[test]
+fn renewed_schedule_keeps_its_owner() {
+    let mut replica = aging(7, Some(pb::ScheduleOwner::default()));
+    replica.expire(105 * SECOND, &[]);
+    let tail = replica.shard().tail();
+    replica.apply(Op::Expire(pb::Expire {
+        shard_id: SHARD.get(),
+        time_us: 106 * SECOND,
+        due_us: 106 * SECOND,
+        rights: Some(pb::ScheduleRights {
+            allowed: Vec::new(),
+            denied: vec![tail.get() - 1],
+        }),
+        ..pb::Expire::default()
+    }));
+    assert_eq!(
+        (tail.get(), replica.shard().tail()),
+        (4, tail),
+        "the delivery is skipped"
     );
 }

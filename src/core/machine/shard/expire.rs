@@ -162,7 +162,7 @@ impl ShardMachine {
             None => self.take_due(view, sink, level, expire, &mut work)?,
         };
         new.extend(delivery.items);
-        new.extend(renewals.into_items(view, &self.store)?);
+        new.extend(renewals.into_items(view, &self.store, TimeUs::new(expire.due_us))?);
         if !new.is_empty() {
             self.publish_own(view, sink, (level, term), &new)?;
         }

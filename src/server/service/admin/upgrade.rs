@@ -10,7 +10,7 @@ use crate::base::reason;
 use crate::control::upgrade::{UpgradeError, Upgrades};
 use crate::control::view::StreamView;
 use crate::machine::meta::gains_replicas;
-use crate::wire::{spec, v1};
+use crate::wire::{jetstream, spec, v1};
 use crate::{Permission, RequestContext, ServiceError, StreamHandler};
 
 /// Maximum number of streams that a change lists.
@@ -33,7 +33,17 @@ const CHANGES: &[(Feature, Selector, &str)] = &[
         "Work queues and interest streams reject new messages at a limit, instead of deleting unfinished ones. To keep \
          deleting, run `mainstem stream edit STREAM --discard old` after the upgrade.",
     ),
+    (
+        Feature::Owners,
+        |stream| stream.written_elsewhere().is_none() && copies_messages(&stream.spec),
+        "Sources and `republish` pause when their owner loses a right, but existing ones have no owner. In a closed cluster, \
+         run `mainstem stream adopt STREAM` as the responsible user after the upgrade.",
+    ),
 ];
+
+fn copies_messages(spec: &v1::StreamSpec) -> bool {
+    !spec.sources.is_empty() || matches!(jetstream::republish(spec), Ok(Some(_)))
+}
 
 /// Handles requests that show, hold, release or finish an upgrade.
 pub struct UpgradeHandler {

@@ -432,7 +432,7 @@ impl MetaMachine {
     /// Remembers those of the credentials that no longer work, so that a restore does not bring them back.
     fn record_withdrawals(&mut self, mut ids: Vec<String>) {
         ids.retain(|id| self.access.view().any_credential(id).is_none());
-        if self.cluster.has(Feature::Owners) && !ids.is_empty() {
+        if self.cluster.has(Feature::WithdrawnCredentials) && !ids.is_empty() {
             remember(
                 &mut Arc::make_mut(&mut self.access.view).record.withdrawn_credentials,
                 ids,

@@ -5,15 +5,16 @@
 
 use std::collections::BTreeMap;
 
+use super::schedule_of;
 use super::timing::Timing;
-use crate::machine::port::{ShardView, ViewError};
+use crate::machine::port::{ShardView, TimerKind, ViewError};
 use crate::machine::shard::store::MessageStore;
 use crate::machine::shard::timers::OWN_REVISION;
-use crate::model::Sequence;
 use crate::model::TimeUs;
 use crate::model::batch::{BatchBuilder, Codec, RecordFields, RecordView};
 use crate::model::instruction::{TTL, TTL_IGNORED, span_us};
 use crate::model::schedule::{SCHEDULE, When, value_of};
+use crate::model::{Sequence, ShardId};
 use crate::wire::internal::v1 as pb;
 
 /// The copies of the repeating schedules that the current log entry deletes for their age.
@@ -82,6 +83,35 @@ fn copy_of(record: &RecordView<'_>, stored: TimeUs) -> Option<pb::PublishItem> {
     })
 }
 
+/// Returns the owner of the schedule at `sequence`, which only its timer records.
+fn owner_of(
+    view: &dyn ShardView,
+    shard: ShardId,
+    sequence: Sequence,
+    (timing, now): (Timing, TimeUs),
+) -> Result<Option<pb::ScheduleOwner>, ViewError> {
+    // The timer is due at the next delivery, unless deliveries are suspended or a clock was corrected.
+    let start = timing.first(now);
+    let expected = if start > now { start } else { timing.next(start, now) };
+    for (earliest, latest) in [(expected, expected), (TimeUs::new(0), TimeUs::new(u64::MAX))] {
+        let (mut at, mut first) = (earliest, Sequence::new(0));
+        while let Some((due, from, raw)) = view.due_from(shard, TimerKind::Delivery, at, first)?
+            && due <= latest
+        {
+            (at, first) = (due, from.plus(1));
+            let (_, schedule) = schedule_of(shard, due, &raw)?;
+            let has_sequence = |&[offset, length]: &[u32; 2]| {
+                let start = from.plus(offset.into());
+                (start..start.plus(length.into())).contains(&sequence)
+            };
+            if schedule.runs.as_chunks().0.iter().any(has_sequence) {
+                return Ok(schedule.owner);
+            }
+        }
+    }
+    Ok(None)
+}
+
 impl Renewals {
     /// Records a message that expires. Returns true if it is a repeating schedule.
     pub fn note(&mut self, original: Sequence, record: &RecordView<'_>, stored: TimeUs) -> bool {
@@ -95,12 +125,21 @@ impl Renewals {
     }
 
     /// Returns the copies of the schedules that were deleted while they were the last messages of their subjects.
-    pub fn into_items(self, view: &dyn ShardView, store: &MessageStore) -> Result<Vec<pb::PublishItem>, ViewError> {
+    pub fn into_items(
+        self,
+        view: &dyn ShardView,
+        store: &MessageStore,
+        now: TimeUs,
+    ) -> Result<Vec<pb::PublishItem>, ViewError> {
         let mut items = Vec::new();
-        for (subject, renewal) in self.0 {
-            if renewal.original < store.floor() && store.last_by_subject(view, &subject)?.is_none() {
-                items.push(renewal.item);
+        for (subject, Renewal { original, mut item }) in self.0 {
+            if original >= store.floor() || store.last_by_subject(view, &subject)?.is_some() {
+                continue;
             }
+            for schedule in item.instructions.iter_mut().flat_map(|all| &mut all.schedules) {
+                schedule.owner = owner_of(view, store.shard(), original, (Timing::of(schedule), now))?;
+            }
+            items.push(item);
         }
         Ok(items)
     }
