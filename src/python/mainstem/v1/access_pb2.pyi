@@ -197,12 +197,14 @@ class Denial(_message.Message):
     def __init__(self, user: _Optional[str] = ..., grant: _Optional[_Union[Grant, _Mapping]] = ..., count: _Optional[int] = ..., last_us: _Optional[int] = ..., command: _Optional[str] = ...) -> None: ...
 
 class CreateUserRequest(_message.Message):
-    __slots__ = ("user", "request_id")
+    __slots__ = ("user", "request_id", "restored")
     USER_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_FIELD_NUMBER: _ClassVar[int]
     user: User
     request_id: str
-    def __init__(self, user: _Optional[_Union[User, _Mapping]] = ..., request_id: _Optional[str] = ...) -> None: ...
+    restored: bool
+    def __init__(self, user: _Optional[_Union[User, _Mapping]] = ..., request_id: _Optional[str] = ..., restored: bool = ...) -> None: ...
 
 class CreateUserResponse(_message.Message):
     __slots__ = ("user", "existed", "propagation")

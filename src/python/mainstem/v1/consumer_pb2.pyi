@@ -328,18 +328,20 @@ class ListDeadLettersResponse(_message.Message):
     def __init__(self, letters: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., next: _Optional[_Union[MessagePosition, _Mapping]] = ...) -> None: ...
 
 class SettleDeadLettersRequest(_message.Message):
-    __slots__ = ("namespace", "stream", "name", "letters", "drop")
+    __slots__ = ("namespace", "stream", "name", "letters", "drop", "all")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     LETTERS_FIELD_NUMBER: _ClassVar[int]
     DROP_FIELD_NUMBER: _ClassVar[int]
+    ALL_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     stream: str
     name: str
     letters: _containers.RepeatedCompositeFieldContainer[MessagePosition]
     drop: bool
-    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., name: _Optional[str] = ..., letters: _Optional[_Iterable[_Union[MessagePosition, _Mapping]]] = ..., drop: bool = ...) -> None: ...
+    all: bool
+    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., name: _Optional[str] = ..., letters: _Optional[_Iterable[_Union[MessagePosition, _Mapping]]] = ..., drop: bool = ..., all: bool = ...) -> None: ...
 
 class SettleDeadLettersResponse(_message.Message):
     __slots__ = ("settled",)
@@ -387,47 +389,21 @@ class Delivery(_message.Message):
     retry_delay_us: int
     def __init__(self, message: _Optional[_Union[_types_pb2.StoredMessage, _Mapping]] = ..., attempt: _Optional[int] = ..., reason: _Optional[str] = ..., retry_delay_us: _Optional[int] = ...) -> None: ...
 
-class ConsumeRequest(_message.Message):
-    __slots__ = ("namespace", "stream", "consumer", "acks", "max_messages", "max_bytes", "wait_us", "resume_token")
-    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
-    STREAM_FIELD_NUMBER: _ClassVar[int]
-    CONSUMER_FIELD_NUMBER: _ClassVar[int]
-    ACKS_FIELD_NUMBER: _ClassVar[int]
-    MAX_MESSAGES_FIELD_NUMBER: _ClassVar[int]
-    MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
-    WAIT_US_FIELD_NUMBER: _ClassVar[int]
-    RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    namespace: str
-    stream: str
-    consumer: str
-    acks: _containers.RepeatedCompositeFieldContainer[Ack]
-    max_messages: int
-    max_bytes: int
-    wait_us: int
-    resume_token: bytes
-    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., consumer: _Optional[str] = ..., acks: _Optional[_Iterable[_Union[Ack, _Mapping]]] = ..., max_messages: _Optional[int] = ..., max_bytes: _Optional[int] = ..., wait_us: _Optional[int] = ..., resume_token: _Optional[bytes] = ...) -> None: ...
-
-class ConsumeResponse(_message.Message):
-    __slots__ = ("deliveries", "behind", "resume_token", "failover")
-    DELIVERIES_FIELD_NUMBER: _ClassVar[int]
-    BEHIND_FIELD_NUMBER: _ClassVar[int]
-    RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    FAILOVER_FIELD_NUMBER: _ClassVar[int]
-    deliveries: _containers.RepeatedCompositeFieldContainer[Delivery]
-    behind: int
-    resume_token: bytes
-    failover: ConsumeFailover
-    def __init__(self, deliveries: _Optional[_Iterable[_Union[Delivery, _Mapping]]] = ..., behind: _Optional[int] = ..., resume_token: _Optional[bytes] = ..., failover: _Optional[_Union[ConsumeFailover, _Mapping]] = ...) -> None: ...
-
 class ConsumeSessionRequest(_message.Message):
-    __slots__ = ("open", "credit", "acks")
+    __slots__ = ("open", "credit", "acks", "await_idle")
     OPEN_FIELD_NUMBER: _ClassVar[int]
     CREDIT_FIELD_NUMBER: _ClassVar[int]
     ACKS_FIELD_NUMBER: _ClassVar[int]
+    AWAIT_IDLE_FIELD_NUMBER: _ClassVar[int]
     open: ConsumeOpen
     credit: _read_pb2.ReadCredit
     acks: ConsumeAcks
-    def __init__(self, open: _Optional[_Union[ConsumeOpen, _Mapping]] = ..., credit: _Optional[_Union[_read_pb2.ReadCredit, _Mapping]] = ..., acks: _Optional[_Union[ConsumeAcks, _Mapping]] = ...) -> None: ...
+    await_idle: ConsumeAwaitIdle
+    def __init__(self, open: _Optional[_Union[ConsumeOpen, _Mapping]] = ..., credit: _Optional[_Union[_read_pb2.ReadCredit, _Mapping]] = ..., acks: _Optional[_Union[ConsumeAcks, _Mapping]] = ..., await_idle: _Optional[_Union[ConsumeAwaitIdle, _Mapping]] = ...) -> None: ...
+
+class ConsumeAwaitIdle(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class ConsumeOpen(_message.Message):
     __slots__ = ("namespace", "stream", "consumer", "credit", "priority", "min_behind", "min_ack_pending", "client", "prefer_leader", "resume_token")
@@ -480,18 +456,20 @@ class ConsumeSessionResponse(_message.Message):
     def __init__(self, opened: _Optional[_Union[ConsumeOpened, _Mapping]] = ..., batch: _Optional[_Union[ConsumeBatch, _Mapping]] = ..., acked: _Optional[_Union[ConsumeAcked, _Mapping]] = ..., heartbeat: _Optional[_Union[ConsumeHeartbeat, _Mapping]] = ..., go_away: _Optional[_Union[ConsumeGoAway, _Mapping]] = ..., nodes: _Optional[_Union[_types_pb2.ServerNodes, _Mapping]] = ...) -> None: ...
 
 class ConsumeOpened(_message.Message):
-    __slots__ = ("stream_id", "consumer", "session", "resume_token", "failover")
+    __slots__ = ("stream_id", "consumer", "session", "reports_idle", "resume_token", "failover")
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
+    REPORTS_IDLE_FIELD_NUMBER: _ClassVar[int]
     RESUME_TOKEN_FIELD_NUMBER: _ClassVar[int]
     FAILOVER_FIELD_NUMBER: _ClassVar[int]
     stream_id: str
     consumer: Consumer
     session: int
+    reports_idle: bool
     resume_token: bytes
     failover: ConsumeFailover
-    def __init__(self, stream_id: _Optional[str] = ..., consumer: _Optional[_Union[Consumer, _Mapping]] = ..., session: _Optional[int] = ..., resume_token: _Optional[bytes] = ..., failover: _Optional[_Union[ConsumeFailover, _Mapping]] = ...) -> None: ...
+    def __init__(self, stream_id: _Optional[str] = ..., consumer: _Optional[_Union[Consumer, _Mapping]] = ..., session: _Optional[int] = ..., reports_idle: bool = ..., resume_token: _Optional[bytes] = ..., failover: _Optional[_Union[ConsumeFailover, _Mapping]] = ...) -> None: ...
 
 class ConsumeFailover(_message.Message):
     __slots__ = ("common_below",)
@@ -524,10 +502,12 @@ class ConsumeAcked(_message.Message):
     def __init__(self, through: _Optional[int] = ..., shard: _Optional[int] = ..., shard_through: _Optional[int] = ...) -> None: ...
 
 class ConsumeHeartbeat(_message.Message):
-    __slots__ = ("time_us",)
+    __slots__ = ("time_us", "is_idle")
     TIME_US_FIELD_NUMBER: _ClassVar[int]
+    IS_IDLE_FIELD_NUMBER: _ClassVar[int]
     time_us: int
-    def __init__(self, time_us: _Optional[int] = ...) -> None: ...
+    is_idle: bool
+    def __init__(self, time_us: _Optional[int] = ..., is_idle: bool = ...) -> None: ...
 
 class ConsumeGoAway(_message.Message):
     __slots__ = ("reason", "addresses")

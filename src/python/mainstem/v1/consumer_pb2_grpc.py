@@ -59,11 +59,6 @@ class ConsumerServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_consumer__pb2.SettleDeadLettersRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_consumer__pb2.SettleDeadLettersResponse.FromString,
                 )
-        self.Consume = channel.unary_unary(
-                '/mainstem.v1.ConsumerService/Consume',
-                request_serializer=mainstem_dot_v1_dot_consumer__pb2.ConsumeRequest.SerializeToString,
-                response_deserializer=mainstem_dot_v1_dot_consumer__pb2.ConsumeResponse.FromString,
-                )
         self.ConsumeSession = channel.stream_stream(
                 '/mainstem.v1.ConsumerService/ConsumeSession',
                 request_serializer=mainstem_dot_v1_dot_consumer__pb2.ConsumeSessionRequest.SerializeToString,
@@ -133,14 +128,6 @@ class ConsumerServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Consume(self, request, context):
-        """Applies acks and returns the next messages, for simple clients. If the call succeeds, the acks are durable. If it
-        fails, they may or may not be.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def ConsumeSession(self, request_iterator, context):
         """Streams messages with credit-based flow control, and accepts acks.
         """
@@ -195,11 +182,6 @@ def add_ConsumerServiceServicer_to_server(servicer, server):
                     servicer.SettleDeadLetters,
                     request_deserializer=mainstem_dot_v1_dot_consumer__pb2.SettleDeadLettersRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_consumer__pb2.SettleDeadLettersResponse.SerializeToString,
-            ),
-            'Consume': grpc.unary_unary_rpc_method_handler(
-                    servicer.Consume,
-                    request_deserializer=mainstem_dot_v1_dot_consumer__pb2.ConsumeRequest.FromString,
-                    response_serializer=mainstem_dot_v1_dot_consumer__pb2.ConsumeResponse.SerializeToString,
             ),
             'ConsumeSession': grpc.stream_stream_rpc_method_handler(
                     servicer.ConsumeSession,
@@ -366,23 +348,6 @@ class ConsumerService(object):
         return grpc.experimental.unary_unary(request, target, '/mainstem.v1.ConsumerService/SettleDeadLetters',
             mainstem_dot_v1_dot_consumer__pb2.SettleDeadLettersRequest.SerializeToString,
             mainstem_dot_v1_dot_consumer__pb2.SettleDeadLettersResponse.FromString,
-            options, channel_credentials,
-            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
-
-    @staticmethod
-    def Consume(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.ConsumerService/Consume',
-            mainstem_dot_v1_dot_consumer__pb2.ConsumeRequest.SerializeToString,
-            mainstem_dot_v1_dot_consumer__pb2.ConsumeResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

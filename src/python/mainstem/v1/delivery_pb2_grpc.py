@@ -30,7 +30,8 @@ class DeliveryServiceServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Pull(self, request, context):
-        """Returns the next messages of a shared consumer, each with an ack token.
+        """Returns the next messages of a shared consumer, each with an ack token. The response is empty only if every shard has responded that
+        it has no message to deliver. Otherwise the call fails with a retryable error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

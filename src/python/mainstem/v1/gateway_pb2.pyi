@@ -315,7 +315,7 @@ class MirrorConsumers(_message.Message):
     def __init__(self, followed: _Optional[int] = ..., behind_us: _Optional[int] = ..., conflicts: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class GatheredSource(_message.Message):
-    __slots__ = ("namespace", "name", "source", "missing", "problem", "skipped", "processed_below")
+    __slots__ = ("namespace", "name", "source", "missing", "problem", "skipped", "processed_below", "has_gap")
     class ProcessedBelowEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -330,6 +330,7 @@ class GatheredSource(_message.Message):
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_FIELD_NUMBER: _ClassVar[int]
     PROCESSED_BELOW_FIELD_NUMBER: _ClassVar[int]
+    HAS_GAP_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     source: _types_pb2.StreamSource
@@ -337,7 +338,8 @@ class GatheredSource(_message.Message):
     problem: str
     skipped: int
     processed_below: _containers.ScalarMap[int, int]
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., source: _Optional[_Union[_types_pb2.StreamSource, _Mapping]] = ..., missing: _Optional[int] = ..., problem: _Optional[str] = ..., skipped: _Optional[int] = ..., processed_below: _Optional[_Mapping[int, int]] = ...) -> None: ...
+    has_gap: bool
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., source: _Optional[_Union[_types_pb2.StreamSource, _Mapping]] = ..., missing: _Optional[int] = ..., problem: _Optional[str] = ..., skipped: _Optional[int] = ..., processed_below: _Optional[_Mapping[int, int]] = ..., has_gap: bool = ...) -> None: ...
 
 class RefusedCaller(_message.Message):
     __slots__ = ("cluster", "reason", "time_us", "node")

@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from mainstem.v1 import types_pb2 as mainstem_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bmainstem/v1/key_value.proto\x12\x0bmainstem.v1\x1a\x17mainstem/v1/types.proto\"Z\n\x08KeyEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x0f\n\x07time_us\x18\x04 \x01(\x04\x12\x0f\n\x07\x64\x65leted\x18\x05 \x01(\x08\"\xa0\x02\n\x13\x43reateBucketRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0f\n\x07history\x18\x03 \x01(\r\x12\x10\n\x08replicas\x18\x04 \x01(\r\x12\x0e\n\x06shards\x18\x05 \x01(\r\x12\x17\n\nmax_age_us\x18\x06 \x01(\x04H\x00\x88\x01\x01\x12\x1a\n\rmarker_ttl_us\x18\x07 \x01(\x04H\x01\x88\x01\x01\x12\x1c\n\x0fmax_value_bytes\x18\x08 \x01(\rH\x02\x88\x01\x01\x12+\n\ndurability\x18\t \x01(\x0e\x32\x17.mainstem.v1.DurabilityB\r\n\x0b_max_age_usB\x10\n\x0e_marker_ttl_usB\x12\n\x10_max_value_bytes\"\'\n\x14\x43reateBucketResponse\x12\x0f\n\x07\x65xisted\x18\x01 \x01(\x08\"n\n\rGetKeyRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12-\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x18.mainstem.v1.Consistency\"E\n\x0eGetKeyResponse\x12$\n\x05\x65ntry\x18\x01 \x01(\x0b\x32\x15.mainstem.v1.KeyEntry\x12\r\n\x05stale\x18\x02 \x01(\x08\"\xbf\x01\n\rPutKeyRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\r\n\x05value\x18\x04 \x01(\x0c\x12\x18\n\x0bif_revision\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\x11\n\tif_exists\x18\x06 \x01(\x08\x12\x13\n\x06ttl_us\x18\x07 \x01(\x04H\x01\x88\x01\x01\x12\x12\n\nrequest_id\x18\x08 \x01(\tB\x0e\n\x0c_if_revisionB\t\n\x07_ttl_us\"O\n\x0ePutKeyResponse\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12+\n\ndurability\x18\x02 \x01(\x0e\x32\x17.mainstem.v1.Durability\"\x93\x01\n\x10\x44\x65leteKeyRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x18\n\x0bif_revision\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12\x11\n\tif_exists\x18\x05 \x01(\x08\x12\x12\n\nrequest_id\x18\x06 \x01(\tB\x0e\n\x0c_if_revision\"%\n\x11\x44\x65leteKeyResponse\x12\x10\n\x08revision\x18\x01 \x01(\x04\"f\n\x0fListKeysRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0e\n\x06\x66ilter\x18\x03 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\t\x12\x11\n\tpage_size\x18\x05 \x01(\r\".\n\x10ListKeysResponse\x12\x0c\n\x04keys\x18\x01 \x03(\t\x12\x0c\n\x04next\x18\x02 \x01(\t\"}\n\x10WatchKeysRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0e\n\x06\x66ilter\x18\x03 \x01(\t\x12&\n\x05start\x18\x04 \x01(\x0e\x32\x17.mainstem.v1.WatchStart\x12\x0e\n\x06\x63ursor\x18\x05 \x01(\x0c\"^\n\x11WatchKeysResponse\x12&\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x15.mainstem.v1.KeyEntry\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\x0c\x12\x11\n\tcaught_up\x18\x03 \x01(\x08\"\x8e\x01\n\x12\x41\x63quireLockRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x10\n\x08lease_us\x18\x04 \x01(\x04\x12\x0f\n\x07wait_us\x18\x05 \x01(\x04\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x11\n\twaited_us\x18\x07 \x01(\x04\"b\n\x13\x41\x63quireLockResponse\x12\x0f\n\x07lock_id\x18\x01 \x01(\t\x12\x15\n\rfencing_token\x18\x02 \x01(\x04\x12\x10\n\x08lease_us\x18\x03 \x01(\x04\x12\x11\n\twaited_us\x18\x04 \x01(\x04\"S\n\x10RenewLockRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0f\n\x07lock_id\x18\x04 \x01(\t\"%\n\x11RenewLockResponse\x12\x10\n\x08lease_us\x18\x01 \x01(\x04\"U\n\x12ReleaseLockRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0f\n\x07lock_id\x18\x04 \x01(\t\"\'\n\x13ReleaseLockResponse\x12\x10\n\x08released\x18\x01 \x01(\x08*W\n\nWatchStart\x12\x1b\n\x17WATCH_START_UNSPECIFIED\x10\x00\x12\x17\n\x13WATCH_START_HISTORY\x10\x01\x12\x13\n\x0fWATCH_START_NEW\x10\x02\x32\xae\x05\n\x0fKeyValueService\x12S\n\x0c\x43reateBucket\x12 .mainstem.v1.CreateBucketRequest\x1a!.mainstem.v1.CreateBucketResponse\x12>\n\x03Get\x12\x1a.mainstem.v1.GetKeyRequest\x1a\x1b.mainstem.v1.GetKeyResponse\x12>\n\x03Put\x12\x1a.mainstem.v1.PutKeyRequest\x1a\x1b.mainstem.v1.PutKeyResponse\x12G\n\x06\x44\x65lete\x12\x1d.mainstem.v1.DeleteKeyRequest\x1a\x1e.mainstem.v1.DeleteKeyResponse\x12\x43\n\x04Keys\x12\x1c.mainstem.v1.ListKeysRequest\x1a\x1d.mainstem.v1.ListKeysResponse\x12H\n\x05Watch\x12\x1d.mainstem.v1.WatchKeysRequest\x1a\x1e.mainstem.v1.WatchKeysResponse0\x01\x12P\n\x0b\x41\x63quireLock\x12\x1f.mainstem.v1.AcquireLockRequest\x1a .mainstem.v1.AcquireLockResponse\x12J\n\tRenewLock\x12\x1d.mainstem.v1.RenewLockRequest\x1a\x1e.mainstem.v1.RenewLockResponse\x12P\n\x0bReleaseLock\x12\x1f.mainstem.v1.ReleaseLockRequest\x1a .mainstem.v1.ReleaseLockResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bmainstem/v1/key_value.proto\x12\x0bmainstem.v1\x1a\x17mainstem/v1/types.proto\"Z\n\x08KeyEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x0f\n\x07time_us\x18\x04 \x01(\x04\x12\x0f\n\x07\x64\x65leted\x18\x05 \x01(\x08\"\xa0\x02\n\x13\x43reateBucketRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0f\n\x07history\x18\x03 \x01(\r\x12\x10\n\x08replicas\x18\x04 \x01(\r\x12\x0e\n\x06shards\x18\x05 \x01(\r\x12\x17\n\nmax_age_us\x18\x06 \x01(\x04H\x00\x88\x01\x01\x12\x1a\n\rmarker_ttl_us\x18\x07 \x01(\x04H\x01\x88\x01\x01\x12\x1c\n\x0fmax_value_bytes\x18\x08 \x01(\rH\x02\x88\x01\x01\x12+\n\ndurability\x18\t \x01(\x0e\x32\x17.mainstem.v1.DurabilityB\r\n\x0b_max_age_usB\x10\n\x0e_marker_ttl_usB\x12\n\x10_max_value_bytes\"\'\n\x14\x43reateBucketResponse\x12\x0f\n\x07\x65xisted\x18\x01 \x01(\x08\"n\n\rGetKeyRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12-\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x18.mainstem.v1.Consistency\"E\n\x0eGetKeyResponse\x12$\n\x05\x65ntry\x18\x01 \x01(\x0b\x32\x15.mainstem.v1.KeyEntry\x12\r\n\x05stale\x18\x02 \x01(\x08\"\xbf\x01\n\rPutKeyRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\r\n\x05value\x18\x04 \x01(\x0c\x12\x18\n\x0bif_revision\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\x11\n\tif_exists\x18\x06 \x01(\x08\x12\x13\n\x06ttl_us\x18\x07 \x01(\x04H\x01\x88\x01\x01\x12\x12\n\nrequest_id\x18\x08 \x01(\tB\x0e\n\x0c_if_revisionB\t\n\x07_ttl_us\"O\n\x0ePutKeyResponse\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12+\n\ndurability\x18\x02 \x01(\x0e\x32\x17.mainstem.v1.Durability\"\x93\x01\n\x10\x44\x65leteKeyRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x18\n\x0bif_revision\x18\x04 \x01(\x04H\x00\x88\x01\x01\x12\x11\n\tif_exists\x18\x05 \x01(\x08\x12\x12\n\nrequest_id\x18\x06 \x01(\tB\x0e\n\x0c_if_revision\"%\n\x11\x44\x65leteKeyResponse\x12\x10\n\x08revision\x18\x01 \x01(\x04\"\x95\x01\n\x0fListKeysRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0e\n\x06\x66ilter\x18\x03 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\t\x12\x11\n\tpage_size\x18\x05 \x01(\r\x12-\n\x0b\x63onsistency\x18\x06 \x01(\x0e\x32\x18.mainstem.v1.Consistency\".\n\x10ListKeysResponse\x12\x0c\n\x04keys\x18\x01 \x03(\t\x12\x0c\n\x04next\x18\x02 \x01(\t\"\xac\x01\n\x10WatchKeysRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0e\n\x06\x66ilter\x18\x03 \x01(\t\x12&\n\x05start\x18\x04 \x01(\x0e\x32\x17.mainstem.v1.WatchStart\x12\x0e\n\x06\x63ursor\x18\x05 \x01(\x0c\x12-\n\x0b\x63onsistency\x18\x06 \x01(\x0e\x32\x18.mainstem.v1.Consistency\"^\n\x11WatchKeysResponse\x12&\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x15.mainstem.v1.KeyEntry\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\x0c\x12\x11\n\tcaught_up\x18\x03 \x01(\x08\"\x8e\x01\n\x12\x41\x63quireLockRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x10\n\x08lease_us\x18\x04 \x01(\x04\x12\x0f\n\x07wait_us\x18\x05 \x01(\x04\x12\x12\n\nrequest_id\x18\x06 \x01(\t\x12\x11\n\twaited_us\x18\x07 \x01(\x04\"b\n\x13\x41\x63quireLockResponse\x12\x0f\n\x07lock_id\x18\x01 \x01(\t\x12\x15\n\rfencing_token\x18\x02 \x01(\x04\x12\x10\n\x08lease_us\x18\x03 \x01(\x04\x12\x11\n\twaited_us\x18\x04 \x01(\x04\"S\n\x10RenewLockRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0f\n\x07lock_id\x18\x04 \x01(\t\"%\n\x11RenewLockResponse\x12\x10\n\x08lease_us\x18\x01 \x01(\x04\"U\n\x12ReleaseLockRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06\x62ucket\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x0f\n\x07lock_id\x18\x04 \x01(\t\"\'\n\x13ReleaseLockResponse\x12\x10\n\x08released\x18\x01 \x01(\x08*W\n\nWatchStart\x12\x1b\n\x17WATCH_START_UNSPECIFIED\x10\x00\x12\x17\n\x13WATCH_START_HISTORY\x10\x01\x12\x13\n\x0fWATCH_START_NEW\x10\x02\x32\xae\x05\n\x0fKeyValueService\x12S\n\x0c\x43reateBucket\x12 .mainstem.v1.CreateBucketRequest\x1a!.mainstem.v1.CreateBucketResponse\x12>\n\x03Get\x12\x1a.mainstem.v1.GetKeyRequest\x1a\x1b.mainstem.v1.GetKeyResponse\x12>\n\x03Put\x12\x1a.mainstem.v1.PutKeyRequest\x1a\x1b.mainstem.v1.PutKeyResponse\x12G\n\x06\x44\x65lete\x12\x1d.mainstem.v1.DeleteKeyRequest\x1a\x1e.mainstem.v1.DeleteKeyResponse\x12\x43\n\x04Keys\x12\x1c.mainstem.v1.ListKeysRequest\x1a\x1d.mainstem.v1.ListKeysResponse\x12H\n\x05Watch\x12\x1d.mainstem.v1.WatchKeysRequest\x1a\x1e.mainstem.v1.WatchKeysResponse0\x01\x12P\n\x0b\x41\x63quireLock\x12\x1f.mainstem.v1.AcquireLockRequest\x1a .mainstem.v1.AcquireLockResponse\x12J\n\tRenewLock\x12\x1d.mainstem.v1.RenewLockRequest\x1a\x1e.mainstem.v1.RenewLockResponse\x12P\n\x0bReleaseLock\x12\x1f.mainstem.v1.ReleaseLockRequest\x1a .mainstem.v1.ReleaseLockResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -23,8 +23,8 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mainstem.v1.key_value_pb2',
 if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\026mainstem/v1;mainstemv1'
-  _globals['_WATCHSTART']._serialized_start=2012
-  _globals['_WATCHSTART']._serialized_end=2099
+  _globals['_WATCHSTART']._serialized_start=2108
+  _globals['_WATCHSTART']._serialized_end=2195
   _globals['_KEYENTRY']._serialized_start=69
   _globals['_KEYENTRY']._serialized_end=159
   _globals['_CREATEBUCKETREQUEST']._serialized_start=162
@@ -43,26 +43,26 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_DELETEKEYREQUEST']._serialized_end=1099
   _globals['_DELETEKEYRESPONSE']._serialized_start=1101
   _globals['_DELETEKEYRESPONSE']._serialized_end=1138
-  _globals['_LISTKEYSREQUEST']._serialized_start=1140
-  _globals['_LISTKEYSREQUEST']._serialized_end=1242
-  _globals['_LISTKEYSRESPONSE']._serialized_start=1244
-  _globals['_LISTKEYSRESPONSE']._serialized_end=1290
-  _globals['_WATCHKEYSREQUEST']._serialized_start=1292
-  _globals['_WATCHKEYSREQUEST']._serialized_end=1417
-  _globals['_WATCHKEYSRESPONSE']._serialized_start=1419
-  _globals['_WATCHKEYSRESPONSE']._serialized_end=1513
-  _globals['_ACQUIRELOCKREQUEST']._serialized_start=1516
-  _globals['_ACQUIRELOCKREQUEST']._serialized_end=1658
-  _globals['_ACQUIRELOCKRESPONSE']._serialized_start=1660
-  _globals['_ACQUIRELOCKRESPONSE']._serialized_end=1758
-  _globals['_RENEWLOCKREQUEST']._serialized_start=1760
-  _globals['_RENEWLOCKREQUEST']._serialized_end=1843
-  _globals['_RENEWLOCKRESPONSE']._serialized_start=1845
-  _globals['_RENEWLOCKRESPONSE']._serialized_end=1882
-  _globals['_RELEASELOCKREQUEST']._serialized_start=1884
-  _globals['_RELEASELOCKREQUEST']._serialized_end=1969
-  _globals['_RELEASELOCKRESPONSE']._serialized_start=1971
-  _globals['_RELEASELOCKRESPONSE']._serialized_end=2010
-  _globals['_KEYVALUESERVICE']._serialized_start=2102
-  _globals['_KEYVALUESERVICE']._serialized_end=2788
+  _globals['_LISTKEYSREQUEST']._serialized_start=1141
+  _globals['_LISTKEYSREQUEST']._serialized_end=1290
+  _globals['_LISTKEYSRESPONSE']._serialized_start=1292
+  _globals['_LISTKEYSRESPONSE']._serialized_end=1338
+  _globals['_WATCHKEYSREQUEST']._serialized_start=1341
+  _globals['_WATCHKEYSREQUEST']._serialized_end=1513
+  _globals['_WATCHKEYSRESPONSE']._serialized_start=1515
+  _globals['_WATCHKEYSRESPONSE']._serialized_end=1609
+  _globals['_ACQUIRELOCKREQUEST']._serialized_start=1612
+  _globals['_ACQUIRELOCKREQUEST']._serialized_end=1754
+  _globals['_ACQUIRELOCKRESPONSE']._serialized_start=1756
+  _globals['_ACQUIRELOCKRESPONSE']._serialized_end=1854
+  _globals['_RENEWLOCKREQUEST']._serialized_start=1856
+  _globals['_RENEWLOCKREQUEST']._serialized_end=1939
+  _globals['_RENEWLOCKRESPONSE']._serialized_start=1941
+  _globals['_RENEWLOCKRESPONSE']._serialized_end=1978
+  _globals['_RELEASELOCKREQUEST']._serialized_start=1980
+  _globals['_RELEASELOCKREQUEST']._serialized_end=2065
+  _globals['_RELEASELOCKRESPONSE']._serialized_start=2067
+  _globals['_RELEASELOCKRESPONSE']._serialized_end=2106
+  _globals['_KEYVALUESERVICE']._serialized_start=2198
+  _globals['_KEYVALUESERVICE']._serialized_end=2884
 # @@protoc_insertion_point(module_scope)

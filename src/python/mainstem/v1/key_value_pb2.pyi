@@ -129,18 +129,20 @@ class DeleteKeyResponse(_message.Message):
     def __init__(self, revision: _Optional[int] = ...) -> None: ...
 
 class ListKeysRequest(_message.Message):
-    __slots__ = ("namespace", "bucket", "filter", "after", "page_size")
+    __slots__ = ("namespace", "bucket", "filter", "after", "page_size", "consistency")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     FILTER_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     bucket: str
     filter: str
     after: str
     page_size: int
-    def __init__(self, namespace: _Optional[str] = ..., bucket: _Optional[str] = ..., filter: _Optional[str] = ..., after: _Optional[str] = ..., page_size: _Optional[int] = ...) -> None: ...
+    consistency: _types_pb2.Consistency
+    def __init__(self, namespace: _Optional[str] = ..., bucket: _Optional[str] = ..., filter: _Optional[str] = ..., after: _Optional[str] = ..., page_size: _Optional[int] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, str]] = ...) -> None: ...
 
 class ListKeysResponse(_message.Message):
     __slots__ = ("keys", "next")
@@ -151,18 +153,20 @@ class ListKeysResponse(_message.Message):
     def __init__(self, keys: _Optional[_Iterable[str]] = ..., next: _Optional[str] = ...) -> None: ...
 
 class WatchKeysRequest(_message.Message):
-    __slots__ = ("namespace", "bucket", "filter", "start", "cursor")
+    __slots__ = ("namespace", "bucket", "filter", "start", "cursor", "consistency")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     FILTER_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     CURSOR_FIELD_NUMBER: _ClassVar[int]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     bucket: str
     filter: str
     start: WatchStart
     cursor: bytes
-    def __init__(self, namespace: _Optional[str] = ..., bucket: _Optional[str] = ..., filter: _Optional[str] = ..., start: _Optional[_Union[WatchStart, str]] = ..., cursor: _Optional[bytes] = ...) -> None: ...
+    consistency: _types_pb2.Consistency
+    def __init__(self, namespace: _Optional[str] = ..., bucket: _Optional[str] = ..., filter: _Optional[str] = ..., start: _Optional[_Union[WatchStart, str]] = ..., cursor: _Optional[bytes] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, str]] = ...) -> None: ...
 
 class WatchKeysResponse(_message.Message):
     __slots__ = ("entries", "cursor", "caught_up")

@@ -280,7 +280,7 @@ class Placement(_message.Message):
     def __init__(self, zones: _Optional[_Iterable[str]] = ..., tags: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class Stream(_message.Message):
-    __slots__ = ("spec", "stream_id", "epoch", "revision", "created_us", "state", "removed_until_us", "map", "shards", "written_in", "restoring", "durability_lowered", "next_standby")
+    __slots__ = ("spec", "stream_id", "epoch", "revision", "created_us", "state", "removed_until_us", "map", "shards", "written_in", "restoring", "durability_lowered", "next_standby", "owners", "retained_for")
     SPEC_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -294,6 +294,8 @@ class Stream(_message.Message):
     RESTORING_FIELD_NUMBER: _ClassVar[int]
     DURABILITY_LOWERED_FIELD_NUMBER: _ClassVar[int]
     NEXT_STANDBY_FIELD_NUMBER: _ClassVar[int]
+    OWNERS_FIELD_NUMBER: _ClassVar[int]
+    RETAINED_FOR_FIELD_NUMBER: _ClassVar[int]
     spec: StreamSpec
     stream_id: str
     epoch: int
@@ -307,7 +309,19 @@ class Stream(_message.Message):
     restoring: bool
     durability_lowered: bool
     next_standby: str
-    def __init__(self, spec: _Optional[_Union[StreamSpec, _Mapping]] = ..., stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., created_us: _Optional[int] = ..., state: _Optional[_Union[StreamState, str]] = ..., removed_until_us: _Optional[int] = ..., map: _Optional[_Union[ShardMap, _Mapping]] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., written_in: _Optional[str] = ..., restoring: bool = ..., durability_lowered: bool = ..., next_standby: _Optional[str] = ...) -> None: ...
+    owners: _containers.RepeatedCompositeFieldContainer[StreamOwner]
+    retained_for: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, spec: _Optional[_Union[StreamSpec, _Mapping]] = ..., stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., created_us: _Optional[int] = ..., state: _Optional[_Union[StreamState, str]] = ..., removed_until_us: _Optional[int] = ..., map: _Optional[_Union[ShardMap, _Mapping]] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., written_in: _Optional[str] = ..., restoring: bool = ..., durability_lowered: bool = ..., next_standby: _Optional[str] = ..., owners: _Optional[_Iterable[_Union[StreamOwner, _Mapping]]] = ..., retained_for: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class StreamOwner(_message.Message):
+    __slots__ = ("setting", "user", "paused")
+    SETTING_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
+    setting: str
+    user: str
+    paused: bool
+    def __init__(self, setting: _Optional[str] = ..., user: _Optional[str] = ..., paused: bool = ...) -> None: ...
 
 class ShardMap(_message.Message):
     __slots__ = ("epoch", "ranges")
