@@ -81,11 +81,12 @@ def test_sessions_beyond_the_limit_of_a_connection(tmp_path: Path) -> None:
         server.stop()
 
 
-def test_a_publish_without_an_id_does_not_wait_for_a_frozen_node(own_server: Server, server: Server) -> None:
-    assert own_server.process
-    with Client([own_server.address, server.address]) as client:
+def test_a_publish_without_an_id_does_not_wait_for_a_frozen_node(cluster: list[Server]) -> None:
+    frozen = cluster[0]
+    assert frozen.process
+    with Client([node.address for node in cluster]) as client:
         client.create_stream("s")
-        freeze(own_server.process)
+        freeze(frozen.process)
         started = time.monotonic()
         try:
             with pytest.raises(mainstem.Unavailable, match="not responding") as error:
@@ -94,7 +95,7 @@ def test_a_publish_without_an_id_does_not_wait_for_a_frozen_node(own_server: Ser
             client.info()
             assert time.monotonic() - started < 12
         finally:
-            own_server.kill()
+            frozen.kill()
 
 
 def test_a_renewed_certificate_is_used(tmp_path: Path) -> None:

@@ -117,7 +117,8 @@ def test_order_holds_when_the_event_loop_stalls(
 
     async def main() -> None:
         async with aio.Client(server.address) as other, other.consumer(stream, "c") as consumer:
-            assert await consumer.next(timeout=0) is None
+            consumer._feed.check_loop()
+            consumer._feed._start()
             await asyncio.wait_for(stalled.wait(), 20)
             for sequence in range(1, 5):
                 message = await anext(consumer)

@@ -399,6 +399,7 @@ fn repeated_sessionless_return_does_not_affect_session() {
 #[test]
 fn exclusive_consumer_retries_before_later_messages() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
+    replica.level = mainstem::machine::FEATURE_LEVEL;
     replica.set(1, 1, 1, consumer(ConsumerSharing::Exclusive));
     replica.publish(3, 1_000);
     assert_eq!(runs(&replica.consume(consume(vec![], claim(7, 1, 0)))), [(1, 3, 1)]);

@@ -85,7 +85,9 @@ async fn command_that_cannot_run_costs_no_attempt() {
     let not_executable = cli.write("job", b"true\n");
     for command in ["./no-such-program", &not_executable] {
         for mode in ["--quiet", "--follow"] {
-            let stderr = cli.fails(1, &["consume", "s", "c", mode, "--exec", command]);
+            let output = cli.run(&["consume", "s", "c", mode, "--exec", command]);
+            let stderr = String::from_utf8(output.stderr).unwrap();
+            assert_eq!(output.status.code(), Some(1), "{stderr}");
             assert!(stderr.contains("cannot run the command"), "{stderr}");
         }
     }

@@ -22,6 +22,7 @@ async fn client_does_not_move_to_an_unrelated_cluster() {
         client.publish("s", message(), None).await.unwrap();
         clients.push(client);
     }
+    own.set_client_listen(&own.client_addr());
     own.kill9().await;
     for client in &clients {
         assert!(client.get_by_sequence("s", 0, 1).await.is_err());
@@ -29,7 +30,8 @@ async fn client_does_not_move_to_an_unrelated_cluster() {
         assert!(client.create_stream(StreamConfig::new("t").build()).await.is_err());
         assert!(client.delete_stream("s", None).await.is_err());
     }
-    assert_eq!(other.cli_output("sub s --raw").matches('x').count(), 0);
+    let unrelated = Client::connect(&other.client_addr()).await.unwrap();
+    assert_eq!(unrelated.get_last_by_subject("s", "s").await.unwrap().payload, "first");
     own.restart().await;
     for client in &clients {
         crate::harness::until("the client is back", async || {
