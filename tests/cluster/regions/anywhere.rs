@@ -114,8 +114,10 @@ async fn use_key_value_service(us: &Region, far: &Bucket) {
             .ok();
         assert_eq!(http.get(path).await.reason(), "KEY_NOT_FOUND");
     }
-    http.get("/v1/kv/b").await.ok();
-    let mut watch = http.open("GET", "/v1/kv/b?watch=plain", "").await.unwrap();
+    // A mirror that cannot catch up rejects the default consistency, and HTTP clients follow no redirects.
+    http.get("/v1/kv/b?consistency=writer").await.ok();
+    let path = "/v1/kv/b?watch=plain&consistency=writer";
+    let mut watch = http.open("GET", path, "").await.unwrap();
     assert_eq!(watch.status, 200);
     assert!(watch.chunk().await.unwrap().is_some());
 
