@@ -70,7 +70,8 @@ pub(crate) async fn watch(
     request: Request<v1::WatchKeysRequest>,
 ) -> Result<Frames<v1::WatchKeysResponse>, Status> {
     let stream = BucketName::new(&request.get_ref().bucket).stream();
-    let target = regions::named(&request.get_ref().namespace, &stream, Usage::Scan);
+    let usage = regions::read(request.get_ref().consistency(), Usage::Scan);
+    let target = regions::named(&request.get_ref().namespace, &stream, usage);
     if let Some(forward) = Forward::of(service, &request, target).await? {
         let mut client =
             KeyValueServiceClient::new(forward.routes.clone()).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
