@@ -189,7 +189,8 @@ pub fn check_contents(history: &History, stream: &str, stored: &Contents, quaran
         }
         let previous = stored.range((shard, 0)..(shard, sequence)).next_back();
         let unused = sequence - previous.map_or(0, |((_, previous), _)| *previous) - 1;
-        let is_promotion_gap = unused >= PROMOTION_GAP_MIN && history.was_split(ORDERS, 0);
+        let was_forced = history.has_standby_taken_over || history.was_split(ORDERS, 0);
+        let is_promotion_gap = unused >= PROMOTION_GAP_MIN && was_forced;
         if stream == ORDERS && unused > 0 && !is_promotion_gap {
             return Err(violation(DENSE, format!("there is a gap before {at}")));
         }

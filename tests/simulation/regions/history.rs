@@ -86,6 +86,8 @@ pub struct History {
     pub messages: BTreeMap<Token, Message>,
     positions: BTreeMap<(&'static str, Position), Token>,
     splits: Vec<Split>,
+    /// A synchronous standby has been promoted by force, which causes no split.
+    pub has_standby_taken_over: bool,
 }
 
 impl History {
@@ -109,6 +111,7 @@ impl History {
             messages: BTreeMap::new(),
             positions: BTreeMap::new(),
             splits: Vec::new(),
+            has_standby_taken_over: false,
         }
     }
 
