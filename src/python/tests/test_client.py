@@ -178,7 +178,8 @@ def test_scheduled_messages_are_delivered_when_due(client: Client, stream: str) 
     client.create_consumer(stream, "workers")
     now = datetime.now(timezone.utc)
     client.publish(stream, "third", delay=1.2)
-    client.publish_many(stream, [Message(stream, "second", at=now + timedelta(seconds=0.4), target=f"{stream}.b")])
+    second = Message(f"{stream}.timer", "second", at=now + timedelta(seconds=0.4), target=f"{stream}.b")
+    client.publish_many(stream, [second])
     client.publish(stream, "first")
     with client.consumer(stream, "workers") as consumer:
         for expected in (b"first", b"second", b"third"):

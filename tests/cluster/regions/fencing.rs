@@ -134,7 +134,8 @@ async fn disconnected_mirror_is_unhealthy_but_serves_local_reads() {
     until_healthy(&us).await;
     eu.node.kill9().await;
     wait_for_output(&us.node, "cluster health", "mirror orders cannot follow cluster eu").await;
-    wait_for_output(&us.node, "cluster health", "stream all cannot read its source").await;
+    // The health check reports a lost cluster as one problem.
+    wait_for_output(&us.node, "mirror status all", "transport error").await;
     let said = us.says("cluster health --ignore-mirrors");
     assert!(said.starts_with("healthy"), "{said}");
     assert!(us.says("sub orders --consistency local").contains("old"));

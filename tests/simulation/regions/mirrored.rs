@@ -142,6 +142,7 @@ async fn observe(api: Api, region: watch::Receiver<Region>) {
 
 /// Promotes the mirrors, and checks them before a new value can hide a lost one.
 async fn take_over(api: Api, region: Region) -> Verdict {
+    api.history().has_standby_taken_over = true;
     for stream in STREAMS {
         let request = v1::PromoteMirrorRequest {
             name: stream.to_owned(),

@@ -316,7 +316,7 @@ routable! {
         |r, names| names.bucket(&r.namespace, &r.bucket, read(r.consistency(), Usage::Get)),
         |response, service, _| Some(service.reserve_response(&*response)?);
     KeyValueServiceClient.keys: ListKeysRequest -> ListKeysResponse,
-        |r, names| names.bucket(&r.namespace, &r.bucket, Usage::Scan);
+        |r, names| names.bucket(&r.namespace, &r.bucket, read(r.consistency(), Usage::Scan));
     KeyValueServiceClient.put: PutKeyRequest -> PutKeyResponse,
         |r, names| names.bucket(&r.namespace, &r.bucket, Usage::Write);
     KeyValueServiceClient.delete: DeleteKeyRequest -> DeleteKeyResponse,
