@@ -97,7 +97,7 @@ pub enum Command {
     Region(region::RegionArgs),
     /// Back up streams to a directory or to S3, and restore them
     Backup(backup::BackupArgs),
-    /// Copy streams from NATS JetStream
+    /// Copy streams from NATS JetStream, or topics from Kafka
     Import(import::ImportArgs),
     /// Create, inspect, edit and remove users
     User(access::UserArgs),

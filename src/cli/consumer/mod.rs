@@ -150,9 +150,12 @@ enum DlqCommand {
     Rm {
         #[command(flatten)]
         which: ConsumerRef,
-        /// Dead letters to discard, as SHARD:SEQUENCE [default: all]
-        #[arg(value_parser = units::position)]
+        /// Dead letters to discard, as SHARD:SEQUENCE
+        #[arg(value_parser = units::position, required_unless_present = "all")]
         letters: Vec<Position>,
+        /// Discard every dead letter
+        #[arg(long, conflicts_with = "letters")]
+        all: bool,
         /// Do not ask for confirmation
         #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
         yes: bool,
@@ -412,16 +415,17 @@ impl ConsumerArgs {
                 all_found(named, settled)?;
                 output::line(format!("{} messages will be redelivered", show_count(settled)))
             }
-            ConsumerCommand::Dlq(DlqCommand::Rm { which, letters, yes }) => {
+            ConsumerCommand::Dlq(DlqCommand::Rm {
+                which,
+                letters,
+                all,
+                yes,
+            }) => {
                 let named = letters.len() as u64;
                 let letters = positions(&client, &which.stream, &letters).await?;
-                let amount = if named == 0 {
-                    "all".to_owned()
-                } else {
-                    show_count(named)
-                };
+                let amount = if all { "all".to_owned() } else { show_count(named) };
                 confirm(yes, &format!("Drop {amount} dead letters of {}?", which.name))?;
-                let settled = if named == 0 {
+                let settled = if all {
                     client.drop_all_dead_letters(&which.stream, &which.name).await?
                 } else {
                     client

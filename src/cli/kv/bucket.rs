@@ -93,7 +93,7 @@ pub(super) struct EditArgs {
     /// Revisions to keep per key, 1 to 64; a lower value deletes the older revisions
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     history: Option<u32>,
-    /// Do not ask for confirmation when --history is lowered
+    /// Do not ask for confirmation when --history or --max-age deletes revisions
     #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
     yes: bool,
     /// Accepted only to explain that it cannot be changed

@@ -176,16 +176,16 @@ enum KvCommand {
     Purge {
         #[command(flatten)]
         which: KeyRef,
-        /// Accepted for compatibility with NATS; this command does not ask
-        #[arg(long, short = 'y', alias = "force", short_alias = 'f', hide = true)]
+        /// Do not ask for confirmation
+        #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
         yes: bool,
     },
     /// Remove the delete markers and history of all removed keys
     Compact {
         /// Bucket name
         bucket: String,
-        /// Accepted for compatibility with NATS; this command does not ask
-        #[arg(long, short = 'y', alias = "force", short_alias = 'f', hide = true)]
+        /// Do not ask for confirmation
+        #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
         yes: bool,
     },
 }
@@ -449,8 +449,15 @@ impl KvArgs {
                 deleted.map_err(|error| failure(&bucket, error))?;
                 output::line(format!("{mirror_of}bucket {bucket} is removed"))
             }
-            KvCommand::Purge { which, yes: _ } => remove_key(&client, which, true).await,
-            KvCommand::Compact { bucket, yes: _ } => {
+            KvCommand::Purge { which, yes } => {
+                confirm(yes, &format!("Permanently delete key {} and its history?", which.key))?;
+                remove_key(&client, which, true).await
+            }
+            KvCommand::Compact { bucket, yes } => {
+                confirm(
+                    yes,
+                    &format!("Permanently delete the history of all removed keys of {bucket}?"),
+                )?;
                 let compacted = client.bucket(&bucket).compact().await;
                 let keys = compacted.map_err(|error| failure(&bucket, error))?;
                 output::line(format!("bucket {bucket} is compacted; removed keys dropped: {keys}"))

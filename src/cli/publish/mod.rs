@@ -69,7 +69,7 @@ pub struct PubArgs {
 
     #[arg(
         help = escape_placeholder(
-            "Message id for deduplication; `{n}` as in --subject. A message is dropped if its id was seen within the \
+            "Message id for deduplication; `{n}` as in --subject. A message is dropped if its subject has used the id within the \
              stream's duplicate window (default 2m), so include the file or run in the id, as in \
              `orders-2026-05.csv-{n}`"
         ),

@@ -44,7 +44,7 @@ struct Settings {
     /// Keep only the newest COUNT messages of each subject, 1 to 1,000; `none` or -1 for no limit
     #[arg(long, alias = "max-msgs-per-subject", value_name = "COUNT", allow_negative_numbers = true, value_parser = maybe_count)]
     max_per_subject: Option<OrNone>,
-    /// Which messages to discard when a limit is reached
+    /// Which messages to discard at a limit [default: new for a work queue or an interest stream, otherwise old]
     #[arg(long, value_enum)]
     discard: Option<Discard>,
     /// Forbid deleting single messages; cannot be undone

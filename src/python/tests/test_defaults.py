@@ -102,3 +102,15 @@ def test_ensure_bucket_applies_a_longer_history(client, stream):
     client.ensure_bucket(stream, history=2)
     for settings in ({"history": 5}, {}):
         assert client.stream(client.ensure_bucket(stream, **settings).stream).limits.max_per_subject == 5
+
+
+def test_ensure_stream_fails_until_a_restored_stream_has_its_schedules_again(server, client, stream, tmp_path):
+    client.ensure_stream(stream, allow_schedules=True)
+    client.publish(stream, "later", delay=3_600)
+    cli(server.address, "backup", "run", stream, "--stream", stream, "--to", str(tmp_path / "vault"))
+    cli(server.address, "stream", "rm", stream, "--now", "--yes")
+    cli(server.address, "backup", "restore", stream, "--from", str(tmp_path / "vault"))
+    with pytest.raises(mainstem.AlreadyExists, match="STREAM_DIFFERS"):
+        client.ensure_stream(stream, allow_schedules=True)
+    client.update_stream(stream, allow_schedules=True)
+    assert client.ensure_stream(stream, allow_schedules=True).proto.spec.allow_schedules

@@ -135,7 +135,7 @@ def test_an_offline_shard_does_not_hold_up_the_acks_of_others(cluster: list[Serv
 
         def is_on_every_node() -> bool:
             # A node that responds slowly receives no shards.
-            client.create_stream("s", shards=6, dedicated=True)
+            client.create_stream("s", shards=6, replicas=1, dedicated=True)
             is_spread = len(set(leaders(cluster[0].address, "s"))) == 3
             if not is_spread:
                 client.delete_stream("s")

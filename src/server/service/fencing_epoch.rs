@@ -22,6 +22,11 @@ pub(crate) fn mark_restored(id: StreamId, feature_level: u32) -> StreamId {
     fencing::mark(id)
 }
 
+/// Returns whether an ID is that of a restored stream or of a recreated bucket.
+pub(crate) fn is_restored(id: StreamId) -> bool {
+    fencing::marked_time_ms(id).is_some()
+}
+
 /// Returns the epoch for the response to a unary publish.
 pub(crate) fn of(stream: &StreamView) -> u64 {
     let mut epoch = stream.epoch.get();

@@ -53,7 +53,7 @@ async fn full_namespace_rejects_publishes_and_can_free_space() {
     assert!(refused.contains("mainstem quota set shop --bytes"), "{refused}");
     two.publish("other", ["other"]).await.unwrap();
     two.run("kv rm carts anna --namespace shop");
-    two.run("kv purge carts bob --namespace shop");
+    two.run("kv purge carts bob --yes --namespace shop");
 
     // A higher limit applies immediately.
     one.run("quota set shop --bytes 1000000");

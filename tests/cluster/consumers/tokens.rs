@@ -175,5 +175,5 @@ async fn absent_value_neither_acknowledges_nor_discards() {
     };
     let rejected = node.api().await.consumers().settle_dead_letters(request).await;
     assert_eq!(rejected.unwrap_err().code(), tonic::Code::InvalidArgument);
-    assert!(says(&node, "consumer dlq rm jobs c --yes").contains("dropped 1"));
+    assert!(says(&node, "consumer dlq rm jobs c --all --yes").contains("dropped 1"));
 }

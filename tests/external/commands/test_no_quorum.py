@@ -40,7 +40,7 @@ NEED_A_QUORUM = {
     "consumer reset": "s c --yes",
     "consumer dlq ls": "s c",
     "consumer dlq replay": "s c",
-    "consumer dlq rm": "s c --yes",
+    "consumer dlq rm": "s c --all --yes",
     "kv create": "new",
     "kv edit": "b --history 3",
     "kv keys": "b",

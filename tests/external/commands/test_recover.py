@@ -159,7 +159,7 @@ def test_a_shard_without_a_survivor_is_reported(start):
     await_health(nodes[0], 3)
     run(nodes[0], "stream create pair --replicas 2 --dedicated")
     run(nodes[0], "pub pair kept")
-    run(nodes[0], "stream create single --shards 3 --dedicated")
+    run(nodes[0], "stream create single --shards 3 --replicas 1 --dedicated")
     [shard] = json.loads(run(nodes[0], "stream info pair --json"))["shards"]
     lost = shard["replicas"][0]["node_name"]
     nodes.pop(int(lost[1]) - 1).kill()
@@ -208,7 +208,7 @@ def test_a_node_that_joined_later_is_not_overlooked(joined):
 def test_a_replaced_replica_is_kept_if_it_is_the_last_copy(start, tmp_path):
     nodes = {name: start(name) for name in ("n1", "n2", "n3")}
     await_health(nodes["n1"], 3)
-    run(nodes["n1"], "stream create s --dedicated")
+    run(nodes["n1"], "stream create s --replicas 1 --dedicated")
     [name] = replica_nodes(nodes["n1"], "s")
     former = nodes.pop(name)
     run(former, "stream edit s --replicas 3")

@@ -52,11 +52,11 @@ async def test_both_protocols_share_streams_and_consumers(node: Server, stream: 
         assert [(ack.seq, ack.duplicate) for ack in acks] == [(1, None), (1, True)]
         subscription = await js.pull_subscribe(stream, "c")
         with Client(node.address) as client:
-            assert client.publish(stream, "again", id="1").duplicate
-            client.publish(stream, "two", headers={"Note": "a\r\nInjected: b"})
+            client.publish(stream, "two", id="2", headers={"Note": "a\r\nInjected: b"})
+            assert (await js.publish(stream, b"again", headers={"Nats-Msg-Id": "2"})).duplicate
             first, second = await subscription.fetch(2, timeout=TIMEOUT)
             assert first.headers == {"Nats-Msg-Id": "1", "Trace": "t"}
-            assert second.headers == {"Note": "a%0D%0AInjected: b"}
+            assert second.headers == {"Nats-Msg-Id": "2", "Note": "a%0D%0AInjected: b"}
             await first.ack_sync(TIMEOUT)
             assert client.consumer_info(stream, "c").pending == 1
 

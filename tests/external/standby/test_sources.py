@@ -80,3 +80,24 @@ def test_a_gap_from_a_limit_counts_as_skipped_and_fails_health(deployment):
     assert "has skipped up to 15 messages" in us.run("cluster health", succeeds=False)
     us.run("stream edit archive --description checked")
     eventually(lambda: "skipped" not in us.run("cluster health", succeeds=None))
+
+
+def test_a_queue_keeps_a_job_that_its_copy_cannot_store(deployment):
+    eu = deployment.add("eu")
+    eu.run("stream create events --retention interest")
+    eu.run("stream create archive --source events --max-message-size 200B")
+    large = "x" * 500
+    publish(eu, "events", [large, "small"])
+    eventually(lambda: "its message 1 cannot be stored" in eu.run("cluster health", succeeds=None))
+    assert eu.payloads("events") == [large, "small"]
+    eu.run("stream edit archive --max-message-size 1KiB")
+    eventually(lambda: eu.payloads("archive") == [large, "small"])
+
+
+def test_a_message_that_a_copy_skips_fails_health(deployment):
+    eu = deployment.add("eu")
+    eu.run("stream create clicks")
+    eu.run("stream create archive --source clicks --max-message-size 200B")
+    publish(eu, "clicks", ["x" * 500, "small"])
+    eventually(lambda: eu.payloads("archive") == ["small"])
+    eventually(lambda: "has skipped up to 1 messages" in eu.run("cluster health", succeeds=None))

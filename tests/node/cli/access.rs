@@ -243,7 +243,7 @@ async fn existing_commands_need_only_their_own_grant() {
     let app = anna.user("app");
     app.reports(7, "mainstem kv put flags other 1", "PERMISSION_DENIED");
     app.reports(7, "mainstem kv watch flags", "key filter");
-    app.ok("mainstem kv purge flags shop.a");
+    app.ok("mainstem kv purge flags shop.a --yes");
     app.reports(7, "mainstem lock weekly -- true", "PERMISSION_DENIED");
     app.reports(3, "mainstem pub orders.eu hello", "sees only the streams");
     app.reports(3, "mainstem pub orders.eu hello", "needs a grant in that region");

@@ -97,7 +97,7 @@ async fn nats_kv_commands_are_accepted() {
         (&json!("-6"), &json!({"caught_up": true}))
     );
 
-    assert!(node.cli_output("kv compact b").ends_with(": 1\n"));
+    assert!(node.cli_output("kv compact b -y").ends_with(": 1\n"));
     assert_eq!(json_of(&node, "kv info b")["revisions"], 2);
 }
 

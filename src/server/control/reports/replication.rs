@@ -162,8 +162,8 @@ fn of_streams(view: &View, gathered: &NodeReports, streams: &[Arc<StreamView>]) 
                 let count = stalled.skipped;
                 findings.push(Cause::Other.finding(
                     "",
-                    format!("stream {name} has skipped up to {count} messages: its source {source} deleted messages before they were copied"),
-                    format!("raise the limits of {}; this problem is reported for an hour, or until {name} is edited", source.stream),
+                    format!("stream {name} has skipped up to {count} messages: its source {source} deleted them before they were copied, or it could not store them"),
+                    format!("see the log, and raise the limits of {} or {name}; this problem is reported for an hour, or until {name} is edited", source.stream),
                 ));
             }
         }

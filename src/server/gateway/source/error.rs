@@ -1,5 +1,6 @@
 //! Why reading a source was interrupted. The messages appear in the source's status.
 
+use super::distributor::Skipped;
 use crate::broker::error::{PublishError, ReadError, StreamError};
 use crate::control::view::Paused;
 use crate::error::CallError;
@@ -31,6 +32,11 @@ pub(crate) enum SourceError {
     StreamChanged,
     #[error("this node's publish buffer is full")]
     BufferFull,
+    #[error(
+        "its message {} cannot be stored here: {}; the source keeps it until you edit this stream or delete the message",
+        .0.sequence, .0.why
+    )]
+    Unstorable(Skipped),
     #[error("the node is stopping")]
     Stopping,
     #[error("the shard did not respond")]

@@ -29,7 +29,7 @@ use self::error::SourceError;
 use self::release::Copied;
 use self::selection::Selection;
 pub(crate) use self::store::advance_hold;
-use self::store::{positions, store};
+use self::store::{Unstorable, positions, store};
 use super::holds::deletes_on_ack;
 use super::leadership::Leadership;
 use super::link::LinkSet;
@@ -82,7 +82,7 @@ struct Progress {
     processed_below: BTreeMap<u32, u64>,
     problem: String,
     skipped: u64,
-    /// When the source was last found to have deleted uncopied messages.
+    /// When messages were last skipped.
     last_gap: Option<Instant>,
     /// The settings of the source stream.
     source_spec: v1::StreamSpec,
@@ -203,6 +203,7 @@ impl SourceTask {
         progress.processed_below.insert(shard, unread.start);
         progress.skipped += skipped.len() as u64;
         if let Some(first) = skipped.first() {
+            progress.last_gap = Some(Instant::now());
             tracing::warn!(
                 stream = self.stream.spec.name,
                 source = self.source.stream,
@@ -580,8 +581,12 @@ impl Sources {
                 Some(_) | None if has_gap || is_due || (has_start && next.contains(&0)) => (at, 0),
                 Some(_) | None => (at, MAX_IDLE_LAG),
             };
-            let (gathered, mut skipped) = distributor.finish(upto, idle_max);
-            skipped.extend(store(&self.local.broker, stream, accesses, mark, gathered, &mut next).await?);
+            let (gathered, skipped) = distributor.finish(upto, idle_max);
+            let unstorable = if is_held { Unstorable::Stop } else { Unstorable::Skip };
+            let skipped = skipped.into_iter().map(|message| unstorable.handle(message));
+            let mut skipped = skipped.collect::<Result<Vec<_>, _>>()?;
+            let broker = &self.local.broker;
+            skipped.extend(store(broker, stream, accesses, mark, gathered, &mut next, unstorable).await?);
             task.record_progress(shard, upto..part.tail, &skipped);
             copied.send_replace(Copied {
                 next: upto,

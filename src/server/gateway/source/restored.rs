@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::distributor::SourceBatch;
 use super::error::SourceError;
-use super::store::{positions, store};
+use super::store::{Unstorable, positions, store};
 use super::{SourceTask, Sources, position_key};
 use crate::broker::ShardAccess;
 use crate::wire::ancestor::Ancestor;
@@ -55,7 +55,7 @@ impl Sources {
                 time_us: None,
             });
         }
-        store(broker, stream, accesses, key, batches, &mut next).await?;
+        store(broker, stream, accesses, key, batches, &mut next, Unstorable::Stop).await?;
         Ok(())
     }
 }

@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::SourceTask;
 use super::distributor::SourceBatch;
 use super::error::SourceError;
-use super::store::{positions, store};
+use super::store::{Unstorable, positions, store};
 use crate::broker::{Broker, ShardAccess};
 use crate::wire::internal::SourceFamily;
 use crate::wire::jetstream;
@@ -45,7 +45,16 @@ pub(super) async fn start_sequence(
                 upto: identity,
                 time_us: None,
             };
-            store(broker, stream, accesses, key, vec![binding], &mut bound_to).await?;
+            store(
+                broker,
+                stream,
+                accesses,
+                key,
+                vec![binding],
+                &mut bound_to,
+                Unstorable::Stop,
+            )
+            .await?;
         }
         if bound_to.first() == Some(&identity) {
             applicable = start.max(applicable);

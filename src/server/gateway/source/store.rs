@@ -141,7 +141,24 @@ pub(crate) async fn advance_hold(
     outcomes.pop().ok_or(SourceError::NoResponse)?.map(drop)
 }
 
-/// Stores the batches and advances the positions in `next`. Returns the messages that the stream permanently rejects.
+/// What happens to a message that the stream permanently rejects.
+#[derive(Clone, Copy)]
+pub(super) enum Unstorable {
+    Skip,
+    /// Copying stops, because a queue would delete the message once the position has passed it.
+    Stop,
+}
+
+impl Unstorable {
+    pub(super) fn handle(self, message: Skipped) -> Result<Skipped, SourceError> {
+        match self {
+            Self::Skip => Ok(message),
+            Self::Stop => Err(SourceError::Unstorable(message)),
+        }
+    }
+}
+
+/// Stores the batches and advances the positions in `next`. Returns the skipped messages.
 pub(super) async fn store(
     broker: &Broker,
     stream: &StreamView,
@@ -149,6 +166,7 @@ pub(super) async fn store(
     source: u64,
     gathered: Vec<SourceBatch>,
     next: &mut [u64],
+    unstorable: Unstorable,
 ) -> Result<Vec<Skipped>, SourceError> {
     let item = |part: &SourceBatch| {
         let stamp = SourceStamp {
@@ -173,7 +191,7 @@ pub(super) async fn store(
             ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => next[part.shard] = part.upto,
             ItemOutcome::Rejected(rejection) if rejection.retry() == RetryClass::CannotWork => {
                 let (shard, upto) = (part.shard, part.upto);
-                skipped.extend(store_individually(broker, stream, accesses, source, part).await?);
+                skipped.extend(store_individually(broker, stream, accesses, source, part, unstorable).await?);
                 next[shard] = upto;
             }
             ItemOutcome::Rejected(rejection) => return Err(rejection.into()),
@@ -189,6 +207,7 @@ async fn store_individually(
     accesses: &[ShardAccess],
     source: u64,
     part: SourceBatch,
+    unstorable: Unstorable,
 ) -> Result<Vec<Skipped>, SourceError> {
     let view = BatchView::trusted(part.batch)?;
     let singles = view.divide(1..view.len())?;
@@ -211,10 +230,10 @@ async fn store_individually(
             match stored.into_iter().next().ok_or(SourceError::NoResponse)?? {
                 ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => break,
                 ItemOutcome::Rejected(rejection) if is_message && rejection.retry() == RetryClass::CannotWork => {
-                    skipped.push(Skipped {
+                    skipped.push(unstorable.handle(Skipped {
                         sequence: *sequence,
                         why: SkipReason::Rejected(rejection),
-                    });
+                    })?);
                 }
                 ItemOutcome::Rejected(rejection) => return Err(rejection.into()),
             }

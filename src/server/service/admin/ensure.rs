@@ -5,6 +5,7 @@
 use mainstem_protocol::feature::Feature;
 use mainstem_protocol::wire::losses::{self, Loss};
 
+use super::backup::restore::lacks_disabled_setting;
 use crate::base::{boxed, reason};
 use crate::control::view::StreamView;
 use crate::model::Filter;
@@ -127,7 +128,10 @@ impl StreamHandler {
             && stream.written_elsewhere().is_none()
             && !stream.is_restoring()
             && stream.rescued_revision == 0;
-        // Without an earlier declaration, every difference may be an operator's edit.
+        if stream.declaration.is_none() && lacks_disabled_setting(stream, &declared) {
+            return Ok(None);
+        }
+        // Without an earlier declaration, every other difference may be an operator's edit.
         let changed = match &stream.declaration {
             Some(last) if is_editable => Vec::from_iter(declaration.changes_since(last)),
             Some(_) | None => Vec::new(),

@@ -7,7 +7,7 @@ pub mod import;
 pub(crate) mod piece;
 mod proposed_tails;
 pub(crate) mod recovery;
-mod restore;
+pub(super) mod restore;
 mod stored;
 
 use std::sync::Arc;

@@ -75,6 +75,13 @@ fn disable_settings(spec: &mut v1::StreamSpec) -> Vec<String> {
     disabled.map(|(path, _)| path.to_owned()).collect()
 }
 
+/// Returns whether a restored stream lacks a `declared` setting that the restore may have disabled.
+pub(crate) fn lacks_disabled_setting(stream: &StreamView, declared: &v1::StreamSpec) -> bool {
+    let enabled = disable_settings(&mut stream.spec.clone());
+    let needed = disable_settings(&mut declared.clone());
+    fencing_epoch::is_restored(stream.id) && needed.iter().any(|path| !enabled.contains(path))
+}
+
 fn incomplete(stream: &StreamView, why: &str) -> ServiceError {
     let message = format!("the restore of stream {:?} cannot finish: {why}", stream.spec.name);
     ServiceError::new(reason::RESTORE_INCOMPLETE, message)
