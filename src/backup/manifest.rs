@@ -42,6 +42,9 @@ struct Envelope {
 pub(super) struct Manifest {
     pub(super) cluster: String,
     pub(super) cluster_id: String,
+    /// 0 in a run of release 0.4.0 or earlier.
+    #[serde(default)]
+    pub(super) cluster_version: u32,
     pub(super) started_us: u64,
     pub(super) finished_us: u64,
     pub(super) streams: Vec<StreamBackup>,

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use mainstem_client::current::proto::{AccessBackup, RestoredShard, StreamSpec};
+use mainstem_client::current::proto::{AccessBackup, DiscardPolicy, RestoredShard, StreamSpec};
+use mainstem_protocol::feature::Feature;
+use mainstem_protocol::wire::jetstream_keys::CONFIG_KEY;
 
 use super::Error;
 use super::manifest::{Manifest, RunId, Segment, ShardBackup, StreamBackup};
@@ -19,6 +21,20 @@ pub(super) struct Run {
 impl Run {
     fn started(&self) -> humantime::Rfc3339Timestamp {
         humantime::format_rfc3339_seconds(super::system_time(self.manifest.started_us))
+    }
+
+    /// Returns the settings of a stream of this run. A queue that has the former default policy leaves it to the server.
+    fn spec_of(&self, stream: &StreamBackup) -> Result<StreamSpec, Damage> {
+        let mut spec = stream.decode_spec()?;
+        let is_native_queue = spec.is_queue() && !spec.metadata.contains_key(CONFIG_KEY);
+        if is_native_queue
+            && !Feature::RejectingQueues.is_active(self.manifest.cluster_version)
+            && let Some(limits) = &mut spec.limits
+            && limits.discard() == DiscardPolicy::Old
+        {
+            limits.set_discard(DiscardPolicy::Unspecified);
+        }
+        Ok(spec)
     }
 }
 
@@ -178,7 +194,7 @@ pub struct StreamPlan {
 impl StreamPlan {
     fn whole(run: &Run, stream: &StreamBackup) -> Result<Self, Damage> {
         Ok(StreamPlan {
-            spec: stream.decode_spec()?,
+            spec: run.spec_of(stream)?,
             run: run.id.clone(),
             restore_key: format!("{} {}", stream.stream_id, run.id.key()),
             shards: stream.shards.iter().map(ShardPlan::whole).collect(),
@@ -265,7 +281,7 @@ impl Source {
 
         let earlier = earlier.filter(|(_, earlier)| earlier.stream_id == stream.stream_id);
         let mut plan = StreamPlan {
-            spec: earlier.map_or(stream, |(_, earlier)| earlier).decode_spec()?,
+            spec: earlier.map_or_else(|| run.spec_of(stream), |(run, earlier)| run.spec_of(earlier))?,
             run: run.id.clone(),
             restore_key: format!(
                 "{} {} {} {at_us}",

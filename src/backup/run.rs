@@ -175,6 +175,7 @@ impl Backup {
         let manifest = Manifest {
             cluster: info.cluster,
             cluster_id: info.cluster_id,
+            cluster_version: info.cluster_version,
             started_us: info.time_us,
             finished_us: client.server_info().await?.time_us.max(id_us),
             streams,

@@ -108,7 +108,10 @@ impl ApplyArgs {
             .iter()
             .find(|step| step.loss.is_some() && !step.is_removal() && !self.shrink)
         {
-            let message = format!("the edit of {} would delete messages; nothing was changed", step.target);
+            let message = format!(
+                "the edit of {} would delete messages or their copies; nothing was changed",
+                step.target
+            );
             return Err(Failure::usage(message).hint("pass --shrink to allow that"));
         }
         if steps.iter().any(|step| step.is_removal() || step.loss.is_some()) {

@@ -291,7 +291,10 @@ impl<'a> Planner<'a> {
             }
             Some(current) => {
                 let losses = Losses::estimate(self.client, &stored, &paths).await?;
-                let loss = losses.map(|losses| losses.count());
+                let had_copies = current.spec.as_ref().is_some_and(|spec| spec.replicas > 1);
+                let loses_copies = had_copies && stored.replicas == 1 && paths.iter().any(|path| path == "replicas");
+                let copies = loses_copies.then(|| "all but one copy of each message".to_owned());
+                let loss = losses.map(|losses| losses.count()).or(copies);
                 let stream = Box::new(Stream {
                     spec: Some(stored.clone()),
                     ..current.clone()

@@ -7,8 +7,11 @@ use clap::Args;
 
 use super::{find_member, print_result};
 use crate::client::model::micros;
-use crate::client::proto::{GetReportResponse, GroupReport, Node, PlanResponse, ReplicaReport, ReplicaState};
+use crate::client::proto::{
+    GetReportResponse, GroupReport, Node, NodeState, PlanResponse, ReplicaReport, ReplicaState,
+};
 use crate::client::{Client, ClientError};
+use crate::confirm::confirm;
 use crate::copy_progress;
 use crate::copy_progress::ProgressPrinter;
 use crate::failure::{Exit, Failure};
@@ -42,8 +45,17 @@ pub(super) struct DrainArgs {
     /// afterwards
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     within: Option<Duration>,
+    /// Do not ask for confirmation when only one node would keep replicas
+    #[arg(long, short = 'y')]
+    yes: bool,
     #[command(flatten)]
     format: FormatArg,
+}
+
+/// Returns whether draining `node` leaves one node that keeps replicas.
+async fn leaves_one_host(client: &Client, node: &Node) -> Result<bool, ClientError> {
+    let is_host = |node: &Node| node.state() != NodeState::Draining;
+    Ok(is_host(node) && client.nodes(false).await?.into_iter().filter(is_host).count() == 2)
 }
 
 impl DrainArgs {
@@ -53,6 +65,11 @@ impl DrainArgs {
         let node = if self.leaders_only {
             client.drain_leaders(&node.name).await
         } else {
+            let question = format!(
+                "Drain {}? One node will have the only copy of every message.",
+                node.name
+            );
+            confirm(self.yes || !leaves_one_host(client, &node).await?, &question)?;
             client.drain_node(&node.name).await
         };
         let node = node.map_err(drain_rejected)?;

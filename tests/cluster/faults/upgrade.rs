@@ -511,11 +511,14 @@ async fn upgrade_replicates_streams_and_stops_queues_from_dropping_jobs() {
     for line in ["pub orders first --msg-id 1", "pub jobs a", "pub jobs b"] {
         ok(&server, line);
     }
+    let vault = tempfile::tempdir().unwrap();
+    let location = vault.path().display();
     for i in 0..3 {
         restart_with(&mut cluster, i, None).await;
         cluster.addresses().iter().for_each(|server| drop(ok(server, queue)));
     }
     let server = cluster[0].client_addr();
+    ok(&server, &format!("backup run old --stream jobs --to {location}"));
     let preview = ok(&server, "cluster upgrade");
     for text in ["default/orders", "total of 3 streams", "--one-replica", "--discard old"] {
         assert!(preview.contains(text), "{preview}");
@@ -541,4 +544,8 @@ async fn upgrade_replicates_streams_and_stops_queues_from_dropping_jobs() {
         cluster[lost].restart().await;
         cluster.wait().healthy().await;
     }
+    let server = cluster[0].client_addr();
+    ok(&server, "stream rm jobs --now --yes");
+    ok(&server, &format!("backup restore jobs --from {location}"));
+    assert!(cluster[0].cli_output("pub jobs c").contains("STREAM_FULL"));
 }

@@ -329,8 +329,15 @@ async fn cluster_can_shrink_to_one_node() {
     cluster.voters_are(3).await;
     let server = cluster[0].client_addr();
     run_ok(&server, "stream create before").await;
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("export.toml");
+    std::fs::write(&file, "[streams.before]\nreplicas = 1\n").unwrap();
+    let (code, _, said) = run(&server, &format!("apply {} --yes", file.display())).await;
+    assert!(code == Some(2) && said.contains("--shrink"), "{said}");
     for name in ["node-3", "node-2"] {
-        run_ok(&server, &format!("node drain {name} --within 60s")).await;
+        let (code, _, said) = run(&server, &format!("node drain {name} --no-wait")).await;
+        assert_eq!(code, Some(if name == "node-2" { 2 } else { 0 }), "{said}");
+        run_ok(&server, &format!("node drain {name} --within 60s --yes")).await;
         run_ok(&server, &format!("node remove {name} --yes")).await;
     }
     run_ok(&server, "stream create after").await;

@@ -406,7 +406,7 @@ def test_a_recovery_keeps_the_rewrite_that_the_survivor_missed(cluster, tier):  
     offload(survivor, "s", ["new"])
     run(survivor, "cluster tier claim --yes")
     assert "missing or damaged" in run(survivor, "cluster tier erase s", code=2)
-    run(survivor, "cluster tier restore s --as copy --replicas 1")
+    run(survivor, "cluster tier restore s --as copy --replicas 1 --accept-loss")
     *restored, new = messages(survivor, "copy")
     assert {one["sequence"]: one["payload"] for one in restored} == {2: kept[0]["payload"], 3: kept[1]["payload"]}
     assert new["payload"] == "new"

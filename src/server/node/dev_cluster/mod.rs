@@ -3,6 +3,7 @@
 
 mod banner;
 mod error;
+mod health;
 mod regions;
 mod restarted;
 
@@ -17,15 +18,14 @@ use futures_util::future::{join_all, select_all};
 use tokio::process::{Child, Command};
 
 use self::banner::banner;
-use self::error::{DevClusterError, NotReady};
+use self::error::DevClusterError;
+use self::health::wait_until_healthy;
 use self::regions::Region;
 use super::config::{DevArgs, Effective, ServerArgs};
 use super::run::Exit;
 use super::signals::{self, StopSignals};
 use super::terminal::{print_error, print_line};
 use crate::storage::{IDENTITY_FILE, Secret};
-use crate::wire::v1;
-use v1::cluster_service_client::ClusterServiceClient;
 
 /// Client port of the first node, if it is free. Each further node's ports are `PORTS_APART` higher.
 const FIRST_PORT: u16 = 7411;
@@ -484,66 +484,6 @@ fn terminate_with_parent(command: &mut Command) {
     }
 }
 
-/// Returns the number of catalog voters for this many nodes: an odd number, at most five.
-fn meta_voters(nodes: usize) -> u32 {
-    match nodes {
-        0..=2 => 1,
-        3 | 4 => 3,
-        _ => 5,
-    }
-}
-
-/// Waits until all nodes are online, the catalog has all its voters, and no problem is reported.
-async fn wait_until_healthy(members: &[Member], started_at: Instant) -> Result<(), NotReady> {
-    let address = match members.first().and_then(|member| member.ports.as_ref()) {
-        Some(ports) => ports.client,
-        None => return Err(NotReady::NoAddress),
-    };
-    loop {
-        let reason = match fetch_report(address).await {
-            Ok(report) => {
-                let live = report.summary.map_or(0, |summary| summary.live_nodes) as usize;
-                let voters = report.meta.as_ref().map_or(0, |meta| meta.voters);
-                // A group is briefly leaderless after its only replica has moved. A long move does not delay the start.
-                let is_balancing = report.summary.is_some_and(|summary| summary.changes > 0);
-                match report.problems.first() {
-                    Some(problem) => NotReady::Problem(problem.text.clone()),
-                    None if live < members.len() => NotReady::NodesOffline {
-                        live,
-                        expected: members.len(),
-                    },
-                    None if voters < meta_voters(members.len()) => NotReady::TooFewVoters(voters),
-                    None if is_balancing && started_at.elapsed() < START_TIMEOUT / 4 => {
-                        NotReady::Problem("replicas are moving".to_owned())
-                    }
-                    None => return Ok(()),
-                }
-            }
-            // The supervisor has no key, so a closed cluster gives it no report.
-            Err(NotReady::Request(status)) if status.code() == tonic::Code::Unauthenticated => return Ok(()),
-            Err(error) => error,
-        };
-        if started_at.elapsed() > START_TIMEOUT {
-            return Err(reason);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-async fn fetch_report(address: SocketAddr) -> Result<v1::GetReportResponse, NotReady> {
-    let request = async {
-        let mut client = ClusterServiceClient::connect(format!("http://{address}"))
-            .await
-            .map_err(NotReady::Connect)?;
-        let report = client.get_report(v1::GetReportRequest::default()).await?;
-        Ok(report.into_inner())
-    };
-    let late = |_| NotReady::Timeout(address);
-    tokio::time::timeout(Duration::from_secs(5), request)
-        .await
-        .map_err(late)?
-}
-
 /// Supervises the nodes until a signal arrives or all have exited.
 async fn supervise(args: &DevArgs, mut members: Vec<Member>, dir: &Path, kept: bool, mut ends: StopSignals) -> Exit {
     print_line(match args.regions.as_slice() {
@@ -639,12 +579,6 @@ mod tests {
             std::fs::write(addresses_file(&region), "[]").unwrap();
         }
         regions::check_tls(&args(&names, "tls"), dir.path()).unwrap();
-    }
-
-    #[test]
-    fn voters_are_odd() {
-        let voters: Vec<_> = (1..=7).map(meta_voters).collect();
-        assert_eq!(voters, [1, 1, 3, 3, 5, 5, 5]);
     }
 
     #[test]

@@ -4,6 +4,7 @@ pub(super) mod access;
 pub(super) mod backup;
 pub(super) mod cluster;
 mod declare;
+mod description;
 mod durability;
 mod ensure;
 mod growth;

@@ -109,7 +109,7 @@ impl UpgradeHandler {
         let mut affected = self.streams.broker.view().all_streams();
         affected.retain(|stream| {
             let permission = Permission::visible(&stream.spec.namespace, &stream.spec.name);
-            stream.state != v1::StreamState::Removed && applies_to(stream) && context.is_granted(permission)
+            stream.state != v1::StreamState::Removed && applies_to(stream) && context.allows(permission)
         });
         let mut streams = Vec::new();
         for page in affected.chunks(LISTED_STREAMS_MAX) {

@@ -201,6 +201,9 @@ impl BackupHandler {
             )));
         }
         jetstream::adopt(&mut wanted).map_err(|e| ServiceError::new(reason::BAD_SPEC, e.to_string()))?;
+        if wanted.limits.unwrap_or_default().discard() == v1::DiscardPolicy::Unspecified {
+            wanted = spec::converted_queue(&wanted).unwrap_or(wanted);
+        }
         // Clients receive the default limit as an explicit value, which an older cluster could not mirror.
         let default_ids_max = spec::ids_max(&v1::StreamSpec::default());
         wanted.duplicate_ids_max.take_if(|max| *max == default_ids_max);
