@@ -151,8 +151,18 @@ async fn incremental_export_carries_deletions_and_message_ids() {
 
     backup.restore(&client, &stream, "copy").await;
     assert_eq!(messages(&client, "copy").await, messages(&client, "orders").await);
+    // An ID belongs to its subject, so the copy takes the original's subjects.
+    for (name, subjects) in [("orders", "former"), ("copy", "orders.>")] {
+        let spec = v1::StreamSpec {
+            name: name.into(),
+            subjects: vec![subjects.into()],
+            ..Default::default()
+        };
+        client.update_stream(spec, vec!["subjects".into()], None).await.unwrap();
+    }
     for (id, sequence) in [("b", 101), ("c", 105)] {
-        let acks = client.publish("copy", vec![message("copy", id)], None).await.unwrap();
+        let retry = vec![message(&format!("orders.{id}"), id)];
+        let acks = client.publish("copy", retry, None).await.unwrap();
         assert_eq!(acks[0].sequence, Some(sequence), "only the purged ID can be reused");
     }
 

@@ -117,7 +117,9 @@ impl Request<'_> {
         let stream = self.topic(&topic.name).await?;
         let factor = requested_factor(topic, stream.shards.len())?;
         let is_in_place = topic.partitions.iter().all(|partition| {
-            let (_, nodes) = self.service.replicas_of(&stream, partition.partition_index as usize);
+            let (leader, mut nodes) = self.service.replicas_of(&stream, partition.partition_index as usize);
+            // With a factor of 1, clients see only the leader.
+            nodes.retain(|node| factor > 1 || leader.is_none_or(|leader| leader == *node));
             let nodes = Vec::from_iter(nodes.into_iter().map(broker_id));
             partition.replicas.iter().flatten().all(|node| nodes.contains(node))
         });

@@ -58,6 +58,7 @@ async fn publish(caller: &Caller) -> Result<(), Failure> {
 pub(super) async fn follow(caller: &Caller) -> Streaming<v1::ReadSessionResponse> {
     let open = v1::read_session_request::Frame::Open(v1::ReadOpen {
         stream: "orders".into(),
+        consistency: v1::Consistency::Local.into(),
         ..v1::ReadOpen::default()
     });
     let frames = tokio_stream::once(v1::ReadSessionRequest { frame: Some(open) }).chain(tokio_stream::pending());

@@ -90,15 +90,16 @@ fn soon_after(shell: &Shell) -> Options {
 
 fn assert_deduplicates(shell: &Shell, stream: &str, ids: u64) {
     let before = shell.messages(&format!("{stream} --key-file root.key"));
-    for id in 1..=ids {
-        shell.ok(&format!("pub {stream} again --msg-id id-{id} --key-file root.key"));
+    for (id, key) in (1..=ids).zip("aabcc".chars().cycle()) {
+        shell.ok(&format!(
+            "pub {stream}.{key} again --msg-id id-{id} --key-file root.key"
+        ));
     }
     assert_eq!(shell.messages(&format!("{stream} --key-file root.key")), before);
 }
 
 async fn assert_version_4_content(shell: &Shell) {
     assert_deduplicates(shell, "recent", 10);
-    assert_deduplicates(shell, "recent-first", 5);
     let mut delivered = String::new();
     until("the held messages are redelivered", async || {
         delivered += &shell.ok("consume held worker --ack --raw --key-file root.key");
@@ -123,6 +124,7 @@ async fn data_directory_since_version_4_is_readable_and_writable() {
         let options = soon_after(&shell);
         let _node = open(&mut shell, options).await;
         assert_version_4_content(&shell).await;
+        assert_deduplicates(&shell, "recent-first", 5);
         assert_deduplicates(&shell, "recent-second", 10);
         let settings = shell.json("cluster settings --key-file root.key").to_string();
         assert!(settings.contains(r#""default_replicas":3"#), "{settings}");

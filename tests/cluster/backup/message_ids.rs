@@ -20,6 +20,12 @@ async fn publish(client: &Client, stream: &str, ids: impl IntoIterator<Item = u6
         .collect()
 }
 
+/// An ID belongs to its subject, so the restored stream must have the same subjects.
+fn restore_in_place(shell: &Shell, stream: &str, flags: &str) {
+    shell.ok(&format!("stream rm {stream} --now --yes"));
+    shell.ok(&format!("backup restore {stream} --from vault {flags}"));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn ids_of_trimmed_and_erased_messages_are_restored() {
     let node = start_node().await;
@@ -43,10 +49,11 @@ async fn ids_of_trimmed_and_erased_messages_are_restored() {
     }
     let mut different = Vec::new();
     for (name, _) in streams {
-        let copy = format!("{name}-copy");
-        shell.ok(&format!("backup restore {name} --from vault --as {copy}"));
-        assert_eq!(shell.messages(&copy), shell.messages(name));
-        if publish(&client, &copy, 0..=300).await != [301] {
+        let messages = shell.messages(name);
+        restore_in_place(&shell, name, "");
+        assert_eq!(shell.messages(name), messages);
+        let client = Client::connect(&node.client_addr()).await.unwrap();
+        if publish(&client, name, 0..=300).await != [301] {
             different.push(name);
         }
     }
@@ -72,9 +79,10 @@ async fn unchanged_ids_are_uploaded_once_and_apply_to_a_point_in_time() {
     publish(&client, "jobs", [COUNT]).await;
     let time = humantime::format_rfc3339_micros(SystemTime::now());
     shell.ok(RUN);
-    shell.ok(&format!("backup restore jobs --from vault --as copy --at {time}"));
+    restore_in_place(&shell, "jobs", &format!("--at {time}"));
+    let client = Client::connect(&node.client_addr()).await.unwrap();
     let ids = (0..=COUNT).step_by(500).chain([COUNT + 1]);
-    assert_eq!(publish(&client, "copy", ids).await, [COUNT + 2]);
+    assert_eq!(publish(&client, "jobs", ids).await, [COUNT + 2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -90,6 +98,7 @@ async fn id_that_was_purged_and_reused_between_runs_is_restored() {
         .unwrap();
     publish(&client, "orders", [1]).await;
     shell.ok(RUN);
-    shell.ok("backup restore orders --from vault --as copy");
-    assert_eq!(publish(&client, "copy", 0..3).await, [5]);
+    restore_in_place(&shell, "orders", "");
+    let client = Client::connect(&node.client_addr()).await.unwrap();
+    assert_eq!(publish(&client, "orders", 0..3).await, [5]);
 }

@@ -505,7 +505,11 @@ async fn upgrade_replicates_streams_and_stops_queues_from_dropping_jobs() {
     }
     let queue = "stream create jobs --retention work-queue --max-messages 2";
     let server = cluster[0].client_addr();
-    for line in ["stream create orders", "stream create scratch", queue] {
+    for line in [
+        "stream create orders",
+        "stream create scratch --compact-after 1h",
+        queue,
+    ] {
         ok(&server, line);
     }
     for line in ["pub orders first --msg-id 1", "pub jobs a", "pub jobs b"] {
@@ -534,6 +538,11 @@ async fn upgrade_replicates_streams_and_stops_queues_from_dropping_jobs() {
         ok(&server, line);
     }
     assert!(cluster[0].cli_output("pub jobs c").contains("STREAM_FULL"));
+    assert!(
+        cluster[0]
+            .cli_output("pub scratch 1 --key pear")
+            .contains("BAD_MESSAGE")
+    );
     let client = Client::new(ClientConfig::new([server])).unwrap();
     assert_eq!(client.get_stream("scratch").await.unwrap().spec.unwrap().replicas, 1);
     for lost in 0..3 {

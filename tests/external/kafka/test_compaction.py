@@ -62,12 +62,11 @@ def test_native_stream_needs_the_flag(node, stream):
         cli(node.address, "stream", "edit", stream, "--compact-by-key=false", "--yes")
 
 
-def test_stream_that_compares_subjects_rejects_a_key_on_its_default_subject(node, stream):
-    cli(node.address, "stream", "create", stream, "--compact-after=1h")
-    with pytest.raises(subprocess.CalledProcessError):
-        cli(node.address, "pub", stream, "1", "--key=pear")
-    cli(node.address, "pub", f"{stream}.pear", "2", "--key=pear")
-    assert [(one.key(), one.value()) for one in read(config(node), stream)] == [(b"pear", b"2")]
+def test_a_new_stream_keeps_every_key_of_its_default_subject(node, stream):
+    cli(node.address, "stream", "create", stream, "--compact-after=1s")
+    for key, value in (("apple", "1"), ("pear", "2"), ("pear", "3")):
+        cli(node.address, "pub", stream, value, f"--key={key}")
+    await_records(config(node), stream, [(b"apple", b"1"), (b"pear", b"3")])
 
 
 def test_tombstone_deletes_a_key_that_was_copied_from_a_compacted_topic(node, stream):
@@ -149,17 +148,14 @@ def test_a_sharded_copy_has_the_records_of_a_key_in_one_shard(node, stream):
     until(lambda: cli(node.address, "sub", f"{stream}-copy", "--raw").split() == ["new"] * 6)
 
 
-def test_a_subject_that_would_separate_or_merge_keys_is_rejected(node, stream):
+def test_a_subject_that_would_separate_the_values_of_a_key_is_rejected(node, stream):
     def run(line):
         return cli(node.address, *line.format(stream).split())
 
     run("stream create {0}-sharded --shards 4 --compact-after 1s --compact-by-key")
     run("pub {0}-sharded.a value --key a")
-    run("stream create {0} --compact-after 1s")
-    run("stream successor {0} {0}-v2")
-    for line in ("pub {0}-sharded.created value --key a", "pub {0}-v2 value --key a --subject {0}"):
-        with pytest.raises(subprocess.CalledProcessError):
-            run(line)
+    with pytest.raises(subprocess.CalledProcessError):
+        run("pub {0}-sharded.created value --key a")
 
 
 def test_a_message_for_the_digest_of_a_key_needs_the_key(node, stream):

@@ -192,7 +192,7 @@ def test_topic_is_created_while_a_node_is_down(nodes):
 
 def test_member_waits_for_an_offline_partition(nodes):
     conf = config(*nodes, reconnect_backoff_max_ms=500)
-    admin(conf, "create_topics", NewTopic("single", 1, 1))
+    cli(nodes[0].address, "stream", "create", "single", "--explicit-shards", "--replicas=1")
     produce(conf, "single", [b"old", b"new"])
     commit(conf, "single", "single", 1)
 

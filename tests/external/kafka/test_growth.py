@@ -165,9 +165,8 @@ def test_an_added_filter_keeps_the_keys(node, stream):
     produce(config(node), stream, [{"key": "apple", "value": None}])
     assert keys(node, stream) == [b"apple", b"apple"]
 
-    cli(node.address, "stream", "edit", stream, f"--subjects={stream}-py.>")
-    produce(config(node), stream, [{"key": "pear", "value": "moved"}])
-    assert cli(node.address, "sub", stream, f"--filter={stream}-py.pear", "--raw").split() == ["moved"]
+    with pytest.raises(subprocess.CalledProcessError):
+        cli(node.address, "stream", "edit", stream, f"--subjects={stream}-py.>")
 
 
 def test_a_reset_covers_an_added_partition(node, stream):

@@ -1,5 +1,6 @@
 //! Waits for the nodes to form a healthy cluster.
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::error::NotReady;

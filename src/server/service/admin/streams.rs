@@ -30,9 +30,9 @@ use crate::model::limits::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX, REQUEST_ID_BYTES_MA
 use crate::model::{GroupId, Sequence, StreamId};
 use crate::outgoing::RESPONSE_BYTES_MAX;
 use crate::resolver::StreamResolver;
+use crate::wire::v1;
 use crate::wire::v1::Action;
 use crate::wire::v1::purge_stream_request::Upto;
-use crate::wire::{spec, v1};
 use crate::{AuditLog, Permission, RequestContext, ServiceError};
 
 const PAGE: u32 = PAGE_SIZE_DEFAULT;
