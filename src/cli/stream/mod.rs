@@ -213,8 +213,10 @@ impl StreamArgs {
                 Ok(())
             }
             StreamCommand::Adopt { name } => {
-                let mut spec = StreamSpec::default();
-                spec.name = name;
+                let spec = StreamSpec {
+                    name,
+                    ..StreamSpec::default()
+                };
                 let stream = client.update_stream(spec, vec!["owner".to_owned()], None).await?;
                 output::data(show::describe(&stream).as_bytes())
             }

@@ -354,7 +354,7 @@ class Client(Live):
     async def ensure_stream(self, name: str, **settings: Unpack[NewStreamSettings]) -> StreamInfo:
         """Like `create_stream`, but applies the settings that have changed since the last call, and keeps other edits.
 
-        Fails if that needs a setting that cannot be edited, or deletes messages, or if an operator has removed the subjects.
+        Fails if that needs a fixed setting or deletes messages, or if an operator has removed the subjects.
         """
         spec, _ = stream_spec(self._namespace, name, settings)
         request = admin.CreateStreamRequest(spec=spec, request_id=_request_id())
@@ -530,7 +530,7 @@ class Client(Live):
         return await self._declare_consumer(stream, name, settings, ensure=False)
 
     async def ensure_consumer(self, stream: str, name: str, **settings: Unpack[NewConsumerSettings]) -> ConsumerInfo:
-        """Like `create_consumer`, but applies the settings that have changed since the last call, and keeps other edits.
+        """Like `create_consumer`, but applies the settings that changed since the last call, and keeps other edits.
 
         Fails if that deletes messages, or needs a setting that cannot be edited: the start, ack policy or sharing.
         """

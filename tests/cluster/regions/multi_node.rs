@@ -133,7 +133,7 @@ async fn mirror_resumes_after_rescue_once_confirmed() {
         let line = format!("gateway add {name} --url {address} --allow {ALL}");
         wait_for_output(&here[0], &line, "rights here").await;
     }
-    eu[0].cli_output("stream create orders");
+    eu[0].cli_output("stream create orders --replicas 1");
     eu[0].cli_output("pub orders first");
     create_mirror(&us[0], ORDERS, "eu").await;
     wait_until_equal(&us[0], &eu[0], ORDERS).await;

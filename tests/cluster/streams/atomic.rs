@@ -125,7 +125,7 @@ async fn atomic_publishes_from_the_command_line() {
     let ids = format!("{publish} --msg-id batch-7-{{n}}");
     assert!(says(&ids).contains("sequences 3 to 4"));
     assert!(says(&ids).contains("duplicates"));
-    let said = says("pub s x --atomic --msg-id batch-7-1 --subject s.c");
+    let said = says("pub s x --atomic --msg-id batch-7-1 --subject s.a");
     assert!(said.contains("duplicates"), "{said}");
     says("stream create wide --shards 8");
     std::fs::write(

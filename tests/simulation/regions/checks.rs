@@ -154,12 +154,22 @@ pub async fn find_writer(api: &Api, stream: &'static str) -> Result<Region, Viol
 }
 
 pub async fn read(api: &Api, region: Region, stream: &str) -> Result<Contents, CallError> {
+    read_with(api, region, stream, v1::Consistency::Unspecified).await
+}
+
+pub async fn read_with(
+    api: &Api,
+    region: Region,
+    stream: &str,
+    consistency: v1::Consistency,
+) -> Result<Contents, CallError> {
     let (mut contents, mut start) = (Contents::new(), v1::start_position::At::Beginning(v1::Beginning {}));
     loop {
         let request = v1::FetchRequest {
             stream: stream.to_owned(),
             start: Some(v1::StartPosition { at: Some(start) }),
             max_messages: 1_000,
+            consistency: consistency.into(),
             ..v1::FetchRequest::default()
         };
         let page = api.fetch(region, request).await?;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use mainstem_core::wire::v1;
 
 use super::api::{Api, CallError, Region, if_found};
-use super::checks::{DURABILITY, EQUAL_COPIES, read};
+use super::checks::{DURABILITY, EQUAL_COPIES, read_with};
 use super::clients::Batch;
 use super::history::Token;
 use super::{operator, protection, rescue};
@@ -136,7 +136,12 @@ pub async fn delete(api: &Api, region: Region, name: &str, id: &str, grace_us: u
 }
 
 async fn tokens(api: &Api, region: Region, name: &str) -> Result<BTreeSet<Token>, CallError> {
-    Ok(read(api, region, name).await?.into_values().collect())
+    // A mirror in `us` may have outlived its origin, which a default read would ask.
+    let consistency = match region {
+        Region::Eu => v1::Consistency::Unspecified,
+        Region::Us => v1::Consistency::Local,
+    };
+    Ok(read_with(api, region, name, consistency).await?.into_values().collect())
 }
 
 /// Returns the messages of the mirrors with this name that `us` has set aside.

@@ -141,11 +141,11 @@ pub(super) enum AttemptError {
     /// This node could not serve in the cluster's access mode.
     Mode(ModeConflict),
     /// A later attempt may succeed.
-    Transient(ProbeResult, String),
+    Transient(Box<ProbeResult>, String),
 }
 
 fn transient(what: impl Into<String>) -> AttemptError {
-    AttemptError::Transient(ProbeResult::NoResponse, what.into())
+    AttemptError::Transient(Box::new(ProbeResult::NoResponse), what.into())
 }
 
 /// A connection to a peer that has proved that it holds the cluster token.
@@ -252,7 +252,7 @@ impl<'a> Rounds<'a> {
                 return Err(JoinError::Refused { address, text });
             }
             Some(Err(AttemptError::Mode(conflict))) => return Err(JoinError::Mode(conflict)),
-            Some(Err(AttemptError::Transient(answer, text))) => (answer, text),
+            Some(Err(AttemptError::Transient(answer, text))) => (*answer, text),
         };
         let (place, text) = (place.to_string(), format!("{place}: {text}"));
         let trouble = !self.may_found || !matches!(answer, ProbeResult::Unjoined(_));
@@ -433,10 +433,10 @@ impl Joining {
                 0 => ProbeResult::NoResponse,
                 _ => ProbeResult::Unjoined(greeted.standing),
             };
-            return Err(AttemptError::Transient(answer, text.into()));
+            return Err(AttemptError::Transient(Box::new(answer), text.into()));
         }
         self.request(greeted).await.map_err(|trouble| match trouble {
-            AttemptError::Transient(_, text) => AttemptError::Transient(ProbeResult::Member, text),
+            AttemptError::Transient(_, text) => AttemptError::Transient(Box::new(ProbeResult::Member), text),
             permanent @ (AttemptError::Rejected(_) | AttemptError::Mode(_)) => permanent,
         })
     }
