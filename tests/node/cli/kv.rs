@@ -34,8 +34,7 @@ async fn errors_name_the_key_or_the_bucket() {
     }
     node.cli_output("kv put b a.b v");
     mentions(&node, "kv get b a.*", &["invalid key \"a.*\""]);
-    let commands =
-        "ls x,keys x,get x k,put x k v,history x k,rm x k,rm x -y,purge x k,watch x,info x,edit x --ttl 1h,compact x";
+    let commands = "ls x,keys x,get x k,put x k v,history x k,rm x k,rm x -y,purge x k -y,watch x,info x,edit x --ttl 1h,compact x -y";
     for command in commands.split(',') {
         mentions(
             &node,
