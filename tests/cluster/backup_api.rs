@@ -127,7 +127,7 @@ fn request(stream: &v1::Stream, name: &str, key: &str) -> v1::BeginRestoreReques
 
 #[tokio::test(flavor = "multi_thread")]
 async fn incremental_export_carries_deletions_and_message_ids() {
-    let (_cluster, client) = start(1).await;
+    let (cluster, client) = start(1).await;
     let stream = create(&client, |spec| {
         spec.first_sequence = 100;
         spec.duplicate_window_us = Some(3_600_000_000);
@@ -152,17 +152,10 @@ async fn incremental_export_carries_deletions_and_message_ids() {
     backup.restore(&client, &stream, "copy").await;
     assert_eq!(messages(&client, "copy").await, messages(&client, "orders").await);
     // An ID belongs to its subject, so the copy takes the original's subjects.
-    for (name, subjects) in [("orders", "former"), ("copy", "orders.>")] {
-        let spec = v1::StreamSpec {
-            name: name.into(),
-            subjects: vec![subjects.into()],
-            ..Default::default()
-        };
-        client.update_stream(spec, vec!["subjects".into()], None).await.unwrap();
-    }
-    for (id, sequence) in [("b", 101), ("c", 105)] {
-        let retry = vec![message(&format!("orders.{id}"), id)];
-        let acks = client.publish("copy", retry, None).await.unwrap();
+    cluster[0].cli_output("stream edit orders --subjects former");
+    cluster[0].cli_output("stream edit copy --subjects orders.>");
+    for (subject, id, sequence) in [("orders.b", "b", 101), ("orders.c", "c", 105)] {
+        let acks = client.publish("copy", vec![message(subject, id)], None).await.unwrap();
         assert_eq!(acks[0].sequence, Some(sequence), "only the purged ID can be reused");
     }
 

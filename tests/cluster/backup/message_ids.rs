@@ -23,7 +23,7 @@ async fn publish(client: &Client, stream: &str, ids: impl IntoIterator<Item = u6
 /// An ID belongs to its subject, so the restored stream must have the same subjects.
 fn restore_in_place(shell: &Shell, stream: &str, flags: &str) {
     shell.ok(&format!("stream rm {stream} --now --yes"));
-    shell.ok(&format!("backup restore {stream} --from vault {flags}"));
+    shell.ok(&format!("backup restore {stream} --from vault{flags}"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -79,7 +79,7 @@ async fn unchanged_ids_are_uploaded_once_and_apply_to_a_point_in_time() {
     publish(&client, "jobs", [COUNT]).await;
     let time = humantime::format_rfc3339_micros(SystemTime::now());
     shell.ok(RUN);
-    restore_in_place(&shell, "jobs", &format!("--at {time}"));
+    restore_in_place(&shell, "jobs", &format!(" --at {time}"));
     let client = Client::connect(&node.client_addr()).await.unwrap();
     let ids = (0..=COUNT).step_by(500).chain([COUNT + 1]);
     assert_eq!(publish(&client, "jobs", ids).await, [COUNT + 2]);

@@ -20,6 +20,7 @@ NEED_A_QUORUM = {
     "stream undelete": "removed",
     "stream purge": "s --yes",
     "stream delete-message": "s 1 --yes",
+    "stream adopt": "s",
     "stream seal": "s --yes",
     "stream subjects": "s",
     "stream view": "s",
