@@ -141,8 +141,7 @@ async fn incremental_export_carries_deletions_and_message_ids() {
     assert!(!backup.start.incremental);
 
     for filter in ["orders.a", "orders.c"] {
-        let purge = Purge::matching(filter).unwrap();
-        client.purge_stream("orders", purge).await.unwrap();
+        cluster[0].cli_output(&format!("stream purge orders --filter {filter} --yes"));
     }
     publish(&client, "orders.e", 10).await;
     backup.run(&client, &stream).await;
