@@ -202,8 +202,13 @@ impl Pair {
 
 /// Publishes a message with this id and returns whether it was a duplicate.
 fn is_duplicate(copy: &mut Copy, time: u64, id: &str) -> bool {
+    is_duplicate_on(copy, time, "a", id)
+}
+
+fn is_duplicate_on(copy: &mut Copy, time: u64, subject: &str, id: &str) -> bool {
     let before = copy.machine.tail();
-    match copy.publish(time, vec![item(&[Some(id.to_owned())], None)]).as_slice() {
+    let retry = crate::support::copies::retry(subject, Some(id.to_owned()));
+    match copy.publish(time, vec![retry]).as_slice() {
         [ItemOutcome::Stored(stored)] => assert_eq!(stored.first, before),
         [ItemOutcome::AllDuplicates(_)] => assert_eq!(copy.machine.tail(), before),
         other => panic!("{other:?}"),
@@ -532,8 +537,8 @@ fn finished_job_is_deduplicated_after_promotion() {
         assert_eq!(origin.machine.messages(), 2);
     });
     for mut mirror in mirrors {
-        for id in ["one", "three"] {
-            assert!(is_duplicate(&mut mirror, 30, id), "{id}");
+        for (subject, id) in [("a", "one"), ("c.d", "three")] {
+            assert!(is_duplicate_on(&mut mirror, 30, subject, id), "{id}");
         }
         assert_eq!(mirror.machine.messages(), 2);
     }
@@ -551,8 +556,8 @@ fn replaced_value_is_deduplicated_after_promotion() {
         assert_eq!(origin.machine.messages(), 3, "one message for each of three subjects");
     });
     for mut mirror in mirrors {
-        for id in ["one", "two", "four"] {
-            assert!(is_duplicate(&mut mirror, 30, id), "{id}");
+        for (subject, id) in [("a", "one"), ("b", "two"), ("a", "four")] {
+            assert!(is_duplicate_on(&mut mirror, 30, subject, id), "{id}");
         }
         assert_eq!(mirror.machine.messages(), 3);
     }
@@ -585,7 +590,7 @@ fn purged_message_can_be_republished_after_promotion() {
         );
         for mut mirror in mirrors {
             let left = mirror.machine.messages();
-            assert!(!is_duplicate(&mut mirror, 30, "three"), "{purge:?}");
+            assert!(!is_duplicate_on(&mut mirror, 30, "c.d", "three"), "{purge:?}");
             assert_eq!(mirror.machine.messages(), left + 1);
         }
     }

@@ -5,7 +5,7 @@ use mainstem_core::wire::internal::v1 as pb;
 
 use super::model::{Fate, Model};
 use super::shard::Contents;
-use crate::support::copies::{Copy, item};
+use crate::support::copies::{Copy, retry};
 
 /// Later than every TTL, schedule and ack wait.
 const LATER_US: u64 = 20_000_000;
@@ -34,7 +34,7 @@ impl Model {
         let is_counter = promoted.machine.config().counters;
         let retries = messages.iter().map(|(_, message)| pb::PublishItem {
             increments: Vec::from_iter(is_counter.then_some(1)),
-            ..item(std::slice::from_ref(&message.id), None)
+            ..retry(&message.content.subject, message.id.clone())
         });
         let outcomes = promoted.publish(time_us, retries.collect());
         for ((sequence, message), outcome) in messages.into_iter().zip(outcomes) {

@@ -53,6 +53,8 @@ impl Pair {
         let item = pb::PublishItem {
             instructions: for_accepted_batch(&self.stream, &batch, true),
             batch,
+            // Only a NATS client can displace a schedule with an ordinary message.
+            is_jetstream: true,
             ..Default::default()
         };
         let outcomes = self.origin.borrow_mut().publish(1, vec![item]);

@@ -69,7 +69,7 @@ fn aging(level: u32, owner: Option<pb::ScheduleOwner>) -> Replica {
     builder.push(&fields).unwrap();
     let mut schedule = pb::PublishItem {
         batch: builder.build(Codec::None).unwrap(),
-        ..item(&[named("timer", "", REPEATING)])
+        ..item(&[named("timer", "tick", REPEATING)])
     };
     schedule.instructions.as_mut().unwrap().schedules[0].owner = owner;
     replica.publish_items(100 * SECOND, vec![schedule]);

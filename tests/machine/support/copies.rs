@@ -220,3 +220,12 @@ pub fn item(ids: &[Option<String>], producer: Option<(u64, u64)>) -> pb::Publish
         ..pb::PublishItem::default()
     }
 }
+
+/// Builds the retry of a message, which must keep its subject.
+pub fn retry(subject: &str, id: Option<String>) -> pb::PublishItem {
+    let (subject, payload) = (subject.into(), 0);
+    pb::PublishItem {
+        batch: encode(&[Record { subject, id, payload }], Codec::None),
+        ..pb::PublishItem::default()
+    }
+}
