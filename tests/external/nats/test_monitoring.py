@@ -47,8 +47,17 @@ async def test_closed_cluster_opts_in_to_details(pair: tuple[Closed, Server]) ->
         await js.add_consumer("jobs", durable_name="w", deliver_subject="_INBOX.private")
         await js.publish("jobs", b"a")
 
-        (account,) = monitor(second, KEDA_QUERY)["account_details"]
-        (consumer,) = next(one for one in account["stream_detail"] if one["name"] == "jobs")["consumer_detail"]
+        account, consumers = {}, []
+
+        def lists_the_consumer() -> bool:
+            # The report omits a stream while its leader changes, as it can in a cluster that has just formed.
+            nonlocal account, consumers
+            (account,) = monitor(second, KEDA_QUERY)["account_details"]
+            consumers = [one for stream in account["stream_detail"] for one in stream.get("consumer_detail", [])]
+            return bool(consumers)
+
+        until(lists_the_consumer)
+        (consumer,) = consumers
         assert (account["id"], consumer["num_pending"]) == ("$G", 1)
         assert consumer["cluster"]["leader"] in ("n1", "n2")
         assert monitor(second, "accstatz")["account_statz"][0]["received"]["msgs"] >= 3
