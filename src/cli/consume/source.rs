@@ -104,7 +104,7 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Runs `work`, and meanwhile keeps `taken` and the rest of its page from being redelivered. Their ack wait is restarted
+    /// Prevents the redelivery of `taken` and the rest of its page while `work` runs. Their ack wait is restarted
     /// every `interval`.
     pub(super) async fn keep_during<T>(
         &mut self,

@@ -34,7 +34,7 @@ const MODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time that a starting node waits for another node to report the access mode.
 const MODE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a starting node does about the access mode of its existing cluster.
+/// The change that a starting node makes to the access mode of its existing cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ModeChange {
     Keep,

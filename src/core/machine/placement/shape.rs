@@ -304,7 +304,7 @@ impl Settings {
             },
             moves_per_node_max: or(set.moves_per_node_max, default.moves_per_node_max),
             default_replicas: match set.default_replicas {
-                // Earlier versions stored their default, which cannot be told from a choice.
+                // Earlier versions stored their default, which is indistinguishable from an explicit value.
                 1 if !Feature::AutomaticReplicas.is_active(cluster.cluster_version) => default.default_replicas,
                 replicas => or(replicas, default.default_replicas),
             },

@@ -27,8 +27,8 @@ async fn admit(
     headers: &HeaderMap,
     extensions: &Extensions,
 ) -> Result<RequestContext, ServiceError> {
-    // An address can lead to another cluster than the client expects. Such a client must not be told that its key is
-    // invalid.
+    // An address can lead to another cluster than the client expects. Such a client must not receive an error
+    // about its key.
     service.check_cluster_id(headers)?;
     let context = match extensions.get::<RequestContext>() {
         // The HTTP API has authenticated its own call.

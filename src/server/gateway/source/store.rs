@@ -141,7 +141,7 @@ pub(crate) async fn advance_hold(
     outcomes.pop().ok_or(SourceError::NoResponse)?.map(drop)
 }
 
-/// What happens to a message that the stream permanently rejects.
+/// The policy for a message that the stream permanently rejects.
 #[derive(Clone, Copy)]
 pub(super) enum Unstorable {
     Skip,

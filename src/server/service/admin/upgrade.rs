@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use mainstem_protocol::feature::Feature;
 
+use super::stream_access::is_visible;
 use crate::admission::Admission;
 use crate::base::reason;
 use crate::control::upgrade::{UpgradeError, Upgrades};
@@ -108,8 +109,7 @@ impl UpgradeHandler {
     ) -> Option<v1::UpgradeChange> {
         let mut affected = self.streams.broker.view().all_streams();
         affected.retain(|stream| {
-            let permission = Permission::visible(&stream.spec.namespace, &stream.spec.name);
-            stream.state != v1::StreamState::Removed && applies_to(stream) && context.allows(permission)
+            stream.state != v1::StreamState::Removed && applies_to(stream) && is_visible(context, stream)
         });
         let mut streams = Vec::new();
         for page in affected.chunks(LISTED_STREAMS_MAX) {

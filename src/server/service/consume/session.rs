@@ -293,7 +293,7 @@ impl Session {
 
     /// Rejects an ack that omits its shard, or that is left over from another session, whose stream may have been replaced.
     ///
-    /// A client with a resume token is told which earlier deliveries are still valid. An ack with a count or with another
+    /// A client with a resume token receives the earlier deliveries that are still valid. An ack with a count or with another
     /// session's ID also refers to other deliveries on purpose.
     fn check_delivered(&self, acks: &[v1::Ack]) -> Result<(), ServiceError> {
         let is_undelivered = |ack: &&v1::Ack| {

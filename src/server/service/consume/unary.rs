@@ -163,7 +163,7 @@ pub(super) struct Call {
     pub token_bytes: usize,
 }
 
-/// What a shard has told a request about its messages.
+/// A shard's response to a request for messages.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Answer {
     /// The page has every message that fits and that the shard can deliver.

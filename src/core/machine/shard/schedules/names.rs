@@ -35,7 +35,7 @@ impl Schedules {
         let none = pb::Instructions::default();
         let instructions = item.instructions.as_ref().unwrap_or(&none);
         let has_schedules = self.has_timers() || !self.pending.is_empty() || !instructions.schedules.is_empty();
-        // Nobody could react to the rejection of a copy.
+        // A copy has no client that could handle its rejection.
         let is_published = item.stream_revision != OWN_REVISION && item.source.is_none();
         if !Feature::LastingSchedules.is_active(store.level()) || !has_schedules || !is_published || item.is_jetstream {
             return Ok(None);

@@ -75,7 +75,7 @@ fn disable_settings(spec: &mut v1::StreamSpec) -> Vec<String> {
     disabled.map(|(path, _)| path.to_owned()).collect()
 }
 
-/// Returns whether a restored stream lacks a `declared` setting that the restore may have disabled.
+/// Returns whether a restored stream is missing a `declared` setting that the restore may have disabled.
 pub(crate) fn lacks_disabled_setting(stream: &StreamView, declared: &v1::StreamSpec) -> bool {
     let enabled = disable_settings(&mut stream.spec.clone());
     let needed = disable_settings(&mut declared.clone());
