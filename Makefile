@@ -182,7 +182,7 @@ test-kubernetes: $(if $(PROGRAM),,build-dev) ## Install, scale and repair the He
 soak: $(if $(PROGRAM),,build-dev) python ## Check that memory, files and disk use level off: make soak MINUTES=120
 	$(TESTED) src/python/venv.sh pytest -s tests/external/soak
 
-# Released commits. Their binaries are built from git, and their data and nodes must work with every later version.
+# Released commits. Their binaries are built from git, and every later version must open their data.
 RELEASED ?= 3a0114e 3f70641 4385113 5a186d64 373eedb9 e73d651a
 
 $(CARGO_TARGET_DIR)/released-%/mainstem: | deps
@@ -195,17 +195,16 @@ baseline: $(CARGO_TARGET_DIR)/baseline-$(lastword $(RELEASED))/mainstem ## Build
 	@echo "$<"
 
 # Binaries before 4385113 do not record the directory of a shared RocksDB.
-test-upgrade: $(RELEASED:%=$(CARGO_TARGET_DIR)/released-%/mainstem) | deps ## Upgrade a cluster of each release node by node, under load
-	@$(WITH_ENV) for binary in $^; do \
-	    LD_LIBRARY_PATH="$${ROCKSDB_LIB_DIR:-$${ROCKSDB_DEV_LIB_DIR:-}}$${LD_LIBRARY_PATH:+:$$LD_LIBRARY_PATH}" \
-	    MAINSTEM_RELEASED="$$binary" cargo test --locked --workspace --test cluster -- upgrade:: --ignored --nocapture; done
-ifneq ($(filter 373eedb9,$(RELEASED)),)
-	MAINSTEM_RELEASED="$(CARGO_TARGET_DIR)/released-373eedb9/mainstem" $(PYTEST) tests/external/standby/test_released.py
-endif
-ifneq ($(filter e73d651a,$(RELEASED)),)
-	for protocol in kafka nats; do MAINSTEM_RELEASED="$(CARGO_TARGET_DIR)/released-e73d651a/mainstem" \
+test-upgrade: $(patsubst %,$(CARGO_TARGET_DIR)/released-%/mainstem,$(lastword $(RELEASED)) $(RELEASED)) | deps ## Upgrade the latest release node by node under load, and migrate the others
+	@$(WITH_ENV) MAINSTEM_RELEASED="$<" cargo test --locked --workspace --test cluster -- upgrade:: --ignored --nocapture
+	MAINSTEM_RELEASED="$<" $(PYTEST) tests/external/standby/test_released.py
+	for protocol in kafka nats; do MAINSTEM_RELEASED="$<" \
 	    $(PYTEST) tests/external/$$protocol/test_import.py -k a_release_began; done
-endif
+	@$(WITH_ENV) for release in $(RELEASED); do \
+	    LD_LIBRARY_PATH="$${ROCKSDB_LIB_DIR:-$${ROCKSDB_DEV_LIB_DIR:-}}$${LD_LIBRARY_PATH:+:$$LD_LIBRARY_PATH}" \
+	    MAINSTEM_RELEASED="$(CARGO_TARGET_DIR)/released-$$release/mainstem" \
+	    $(PYTEST) tests/external/upgrade/test_old_node.py -k "$$release"; done
+	@$(WITH_ENV) $(PYTEST) tests/external/upgrade/test_released_manual.py
 
 check: lint tidy ## Check formatting, lints, project rules and API documentation
 	@$(WITH_ENV) cargo check --locked --package mainstem-client # without the features that other crates enable

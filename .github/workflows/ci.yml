@@ -30,7 +30,7 @@ jobs:
           cache: check
       - run: rustup component add rustfmt clippy
       - run: make lint-workflows
-      - run: make deny
+      - run: make deny ADVISORIES=1
       - run: make check
       - run: deploy/build/release.py libraries dist
 
@@ -58,21 +58,6 @@ jobs:
           cache: test
           tools: ""
       - run: ${{ matrix.command }}
-
-  compatibility:
-    runs-on: ubuntu-24.04
-    container: rust:1.100-bookworm
-    timeout-minutes: 60
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          # The API is compared with the latest release.
-          fetch-depth: 0
-      - uses: ./.github/actions/setup
-        with:
-          cache: api
-      - run: cargo install --locked cargo-semver-checks
-      - run: make check-api
 
   # Compiles deploy/Dockerfile, and runs the image and a Debian package of its binary.
   image:

@@ -13,6 +13,8 @@ import sys
 from pathlib import Path
 
 BUDGETS = Path(__file__).with_suffix(".json")
+LOCAL_CONFIG = Path(__file__).parents[2] / ".cargo/local.toml"
+OPTIMISED = Path(__file__).with_name("optimised.toml")
 GROWTH_MAX = 0.05
 # Small crates may grow by this many bytes, which take about a second to compile.
 GROWTH_BYTES_MIN = 100_000
@@ -41,6 +43,12 @@ def measure(cargo_arguments: list[str]) -> dict[str, int]:
     }
 
 
+def profile_of(cargo_arguments: list[str]) -> str:
+    if "--release" in cargo_arguments:
+        return "release"
+    return "optimised" if LOCAL_CONFIG.resolve() == OPTIMISED.resolve() else "dev"
+
+
 def violations(sizes: dict[str, int], budgets: dict[str, int]) -> list[str]:
     found = [f"{crate} has a budget, but was not built" for crate in budgets if crate not in sizes]
     for crate, size in sizes.items():
@@ -55,7 +63,7 @@ def main(cargo_arguments: list[str]) -> int:
     if compiler() != recorded["compiler"]:
         print(f"SKIPPED: the budgets are for Rust {recorded['compiler']}, and this is {compiler()}")
         return 0
-    profile = "release" if "--release" in cargo_arguments else "dev"
+    profile = profile_of(cargo_arguments)
     sizes = measure(cargo_arguments)
     if os.environ.get("UPDATE") == "1":
         recorded[profile] = sizes

@@ -10,9 +10,10 @@ TOOLS ?= build python deb console monitoring nats curl go dist-test network helm
 tools: ## Install the tools of every test on Debian, or only TOOLS="build python"; needs root or sudo
 	@deploy/build/deps.sh --install $(TOOLS)
 
-deny: ## Check the licences, sources and duplicate versions of the Rust dependencies
+deny: ## Check the licences, sources and duplicate versions of the Rust dependencies; ADVISORIES=1 also downloads and checks advisories
 	@deploy/build/deps.sh cargo-deny
-	@PATH="$(DOWNLOADS)/cargo-deny/bin:$$PATH" cargo-deny --locked check --config deploy/build/deny.toml licenses bans sources
+	@PATH="$(DOWNLOADS)/cargo-deny/bin:$$PATH" cargo-deny --locked check --config deploy/build/deny.toml licenses bans sources \
+	    $(if $(filter 1,$(ADVISORIES)),advisories)
 
 lint-workflows: ## Check the GitHub workflows with actionlint
 	@deploy/build/deps.sh actionlint

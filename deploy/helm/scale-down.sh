@@ -5,7 +5,7 @@ set -euo pipefail
 # Tools that render the chart themselves also run this hook before the first installation.
 [[ -n ${PREVIOUS_REPLICAS:-} ]] || exit 0
 
-if ! members=$(mainstem node ls --json); then
+if ! members=$(mainstem cluster nodes --json); then
     # An upgrade that keeps every pod may be the repair that the cluster needs.
     ((REPLICAS < PREVIOUS_REPLICAS)) || exit 0
     echo "refusing to scale down, because the cluster's members cannot be listed" >&2

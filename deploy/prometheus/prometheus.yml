@@ -22,11 +22,6 @@ scrape_configs:
       - targets: ["n1:7411", "n2:7411", "n3:7411"]
         labels:
           cluster: shop
-    # Drop the unprefixed copy of each metric. Some of those names look like the node exporter's.
-    metric_relabel_configs:
-      - source_labels: [__name__]
-        regex: mainstem_.*
-        action: keep
 
   - job_name: mainstem-streams
     metrics_path: /metrics/streams

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use mainstem_client::current::ClientError;
+use mainstem_client::ClientError;
 use mainstem_objects::StoreError;
 
 use super::manifest::{FORMAT, NAME_LENGTH_MAX};

@@ -2,8 +2,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use mainstem_client::current::proto::{ExportStart, ExportedShard, Stream, StreamSpec};
-use mainstem_client::current::{Client, ShardExport};
+use mainstem_client::proto::{ExportStart, ExportedShard, Stream, StreamSpec};
+use mainstem_client::{Client, ShardExport};
 
 use super::checkpoint::{Checkpoint, RECOPY_SUFFIX};
 use super::manifest::ShardBackup;

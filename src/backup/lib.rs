@@ -9,6 +9,7 @@ mod export;
 mod lease;
 mod manifest;
 mod object;
+mod order;
 mod origin;
 mod plan;
 mod progress;
@@ -18,12 +19,13 @@ mod run;
 mod segment;
 mod store;
 mod summary;
+mod target;
 mod upload;
 mod verify;
 
 use std::time::{Duration, Instant, SystemTime};
 
-use mainstem_client::current::{ClientError, RetryClass};
+use mainstem_client::{ClientError, RetryClass};
 
 pub use error::Error;
 pub use mainstem_objects::{Location, SetupError, location};
@@ -33,10 +35,11 @@ pub use origin::ClusterRuns;
 pub use plan::{RestoreWarning, Source, StreamPlan};
 pub use progress::Event;
 pub use prune::{Prune, Pruned};
-pub use restore::{RestoreOptions, RestoredStream, Restorer, are_harmless_settings};
+pub use restore::Restorer;
 pub use run::{Backup, other_namespaces};
 pub use store::Store;
 pub use summary::{RunSummary, StreamSummary};
+pub use target::{RestoreOptions, RestoreTarget, RestoredStream};
 pub use verify::{RunReport, verify};
 
 /// Maximum number of shards or objects that an operation transfers at a time. Each needs memory for about three objects.
@@ -63,13 +66,21 @@ pub fn qualified(namespace: &str, name: &str) -> String {
 }
 
 /// Repeats an idempotent call while it fails with a transient error.
-async fn retrying<T>(store: &Store, mut call: impl AsyncFnMut() -> Result<T, ClientError>) -> Result<T, ClientError> {
+async fn retrying<T>(store: &Store, call: impl AsyncFnMut() -> Result<T, ClientError>) -> Result<T, ClientError> {
+    retrying_with(&|warning| store.warn(warning), call).await
+}
+
+/// Like [`retrying`], but passes its warning to `warn`.
+async fn retrying_with<T>(
+    warn: &(dyn Fn(String) + Sync),
+    mut call: impl AsyncFnMut() -> Result<T, ClientError>,
+) -> Result<T, ClientError> {
     let mut first_failure = None;
     loop {
         match call().await {
             Err(e) if e.retry != RetryClass::CannotWork => {
                 if first_failure.is_none() {
-                    store.warn(format!("{e}; retrying for up to {} s", RETRY_TIMEOUT.as_secs()));
+                    warn(format!("{e}; retrying for up to {} s", RETRY_TIMEOUT.as_secs()));
                 }
                 if first_failure.get_or_insert_with(Instant::now).elapsed() >= RETRY_TIMEOUT {
                     return Err(e);

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use mainstem_client::current::proto::StreamSpec;
+use mainstem_client::proto::{Stream, StreamSpec};
 use prost::Message as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -60,6 +60,9 @@ pub(super) struct StreamBackup {
     pub(super) created_us: u64,
     /// A `StreamSpec` in protobuf and base64.
     pub(super) spec: String,
+    /// A `Stream` in protobuf and base64, with the fields that `BeginRestoreRequest.original` needs.
+    #[serde(default)]
+    pub(super) description: String,
     /// By shard index.
     pub(super) shards: Vec<ShardBackup>,
 }
@@ -123,6 +126,14 @@ impl StreamBackup {
         let what = format!("the settings of stream {}", self.name);
         let bytes = BASE64.decode(&self.spec).map_err(|e| Damage::encoding(&what, e))?;
         StreamSpec::decode(&bytes[..]).map_err(|e| Damage::encoding(&what, e))
+    }
+
+    pub(super) fn decode_description(&self) -> Result<Stream, Damage> {
+        let what = format!("the description of stream {}", self.name);
+        let bytes = BASE64
+            .decode(&self.description)
+            .map_err(|e| Damage::encoding(&what, e))?;
+        Stream::decode(&bytes[..]).map_err(|e| Damage::encoding(&what, e))
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use mainstem_client::current::proto::{AccessBackup, DiscardPolicy, RestoredShard, StreamSpec};
+use mainstem_client::proto::{AccessBackup, DiscardPolicy, RestoredShard, Stream, StreamSpec};
 use mainstem_protocol::feature::Feature;
 use mainstem_protocol::wire::jetstream_keys::CONFIG_KEY;
 
@@ -183,8 +183,9 @@ impl RestoreWarning {
 #[non_exhaustive]
 pub struct StreamPlan {
     pub spec: StreamSpec,
+    pub(super) original: Stream,
     /// The newest run that is read.
-    pub(super) run: RunId,
+    pub run: RunId,
     /// Identifies the data, so that only a command that restores the same data can resume the restore.
     pub(super) restore_key: String,
     pub(super) shards: Vec<ShardPlan>,
@@ -195,6 +196,7 @@ impl StreamPlan {
     fn whole(run: &Run, stream: &StreamBackup) -> Result<Self, Damage> {
         Ok(StreamPlan {
             spec: run.spec_of(stream)?,
+            original: stream.decode_description()?,
             run: run.id.clone(),
             restore_key: format!("{} {}", stream.stream_id, run.id.key()),
             shards: stream.shards.iter().map(ShardPlan::whole).collect(),
@@ -244,7 +246,7 @@ impl Source {
         self.earlier.as_ref().map(|run| &run.id)
     }
 
-    /// Reads the users, roles and quotas of that run, for [`Client::restore_access`](mainstem_client::current::Client::restore_access).
+    /// Reads the users, roles and quotas of that run, for [`Client::restore_access`](mainstem_client::Client::restore_access).
     pub async fn access(&self, store: &Store) -> Result<Vec<AccessBackup>, Error> {
         let object = self.earlier.as_ref().and_then(|run| run.manifest.access.as_ref());
         object.ok_or(Error::NoUsers)?.read(store).await
@@ -282,6 +284,7 @@ impl Source {
         let earlier = earlier.filter(|(_, earlier)| earlier.stream_id == stream.stream_id);
         let mut plan = StreamPlan {
             spec: earlier.map_or_else(|| run.spec_of(stream), |(run, earlier)| run.spec_of(earlier))?,
+            original: earlier.map_or(stream, |(_, earlier)| earlier).decode_description()?,
             run: run.id.clone(),
             restore_key: format!(
                 "{} {} {} {at_us}",

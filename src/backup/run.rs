@@ -6,10 +6,10 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mainstem_client::current::BucketName;
-use mainstem_client::current::Client;
-use mainstem_client::current::model::access::{NamePattern, SYSTEM_NAMESPACE};
-use mainstem_client::current::proto::{DiscardPolicy, RetentionPolicy, Stream, StreamSpec, StreamState};
+use mainstem_client::BucketName;
+use mainstem_client::Client;
+use mainstem_client::model::access::{NamePattern, SYSTEM_NAMESPACE};
+use mainstem_client::proto::{DiscardPolicy, RetentionPolicy, Stream, StreamSpec, StreamState};
 use prost::Message as _;
 
 use super::Error;
@@ -18,6 +18,7 @@ use super::export::Exporter;
 use super::lease::{Lease, Purpose};
 use super::manifest::{Manifest, RunId, ShardBackup, StreamBackup, backup_name};
 use super::object::{Inventory, ObjectBuffer, REUSED_STATE_BYTES_MIN};
+use super::order::copy_order;
 use super::progress::Progress;
 use super::store::Store;
 use super::summary::RunSummary;
@@ -62,11 +63,15 @@ pub async fn other_namespaces(client: &Client, current: &str) -> Result<BTreeSet
         .collect())
 }
 
-fn is_nats_mirror(stream: &Stream) -> bool {
-    let spec = stream.spec.as_ref();
-    // An older server reports the settings only as metadata.
-    let settings = spec.and_then(|spec| mainstem_protocol::wire::jetstream_keys::decode(&spec.metadata));
-    settings.is_some_and(|settings| settings.mirror)
+/// Returns the part of a stream's description that a restore takes over.
+fn description_of(stream: &Stream) -> Stream {
+    Stream {
+        owners: stream.owners.clone(),
+        copied_by: stream.copied_by.clone(),
+        awaited_copies: stream.awaited_copies.clone(),
+        declared_settings: stream.declared_settings.clone(),
+        ..Stream::default()
+    }
 }
 
 impl Backup {
@@ -226,9 +231,7 @@ impl Backup {
     ) -> Result<Vec<StreamBackup>, Error> {
         let mut backups = Vec::new();
         for _ in 0..COPIES_MAX {
-            // A NATS mirror cannot resume if it is ahead of its restored source, so mirrors are copied first.
-            let (mirrors, others): (Vec<Stream>, Vec<Stream>) = streams.iter().cloned().partition(is_nats_mirror);
-            for group in [mirrors, others] {
+            for group in copy_order(&streams) {
                 backups.extend(Self::copy_streams(exporter, &group, previous).await?);
             }
             let copied: BTreeMap<_, _> = streams.into_iter().map(|s| (s.stream_id, s.spec)).collect();
@@ -279,6 +282,7 @@ impl Backup {
                 name: spec.name,
                 stream_id: stream.stream_id.clone(),
                 created_us: stream.created_us,
+                description: BASE64.encode(description_of(stream).encode_to_vec()),
                 shards,
             });
         }

@@ -1,6 +1,6 @@
 //! Writes segments, and merges small ones so that their number does not grow with the number of runs.
 
-use mainstem_client::current::proto::{BackupPiece, BackupRange};
+use mainstem_client::proto::{BackupPiece, BackupRange};
 
 use super::Error;
 use super::manifest::{Segment, ShardBackup};

@@ -3,8 +3,8 @@
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use mainstem_client::current::proto::{BackupPiece, RestoreShardResponse, Stream};
-use mainstem_client::current::{Client, ClientError};
+use mainstem_client::proto::{BackupPiece, RestoreShardResponse, Stream};
+use mainstem_client::{Client, ClientError};
 
 use super::Error;
 use super::object::ObjectRef;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mainstem_client::current::proto::{AccessBackup, BackupPiece};
+use mainstem_client::proto::{AccessBackup, BackupPiece};
 use serde::Serialize;
 
 use super::CONCURRENCY;

@@ -1,17 +1,15 @@
 //! Reads and writes API keys, and keeps them out of error messages.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Cursor, Read as _, Write as _};
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+use mainstem_protocol::text;
+
 use super::failure::{Exit, Failure};
-use super::input::encoding;
 use crate::client::ApiKey;
 use crate::client::model::access::{KEY_ID_LENGTH, KEY_PREFIX, is_key_id};
-
-/// Maximum size of a key file. The limit stops a read from a device or a large file that was named by mistake.
-const FILE_BYTES_MAX: u64 = 4_096;
 
 /// Parses a key. `source` says where the text came from, for the error message.
 pub(super) fn parse(text: &str, source: impl std::fmt::Display) -> Result<ApiKey, Failure> {
@@ -25,24 +23,17 @@ pub(super) fn parse(text: &str, source: impl std::fmt::Display) -> Result<ApiKey
     })
 }
 
-/// Reads a key from a file in UTF-8 or UTF-16, with or without a byte order mark and line ending.
+/// Reads a key from a file.
 pub(super) fn read(path: &Path) -> Result<ApiKey, Failure> {
-    let read_text = || {
-        let mut bytes = Vec::new();
-        File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
-        let mut text = Vec::new();
-        // A key starts with an ASCII character, so its encoding is detected in the same way as that of JSON.
-        encoding::json(Box::new(Cursor::new(bytes)))?.read_to_end(&mut text)?;
-        io::Result::Ok(String::from_utf8_lossy_owned(text))
-    };
-    let text = read_text().map_err(|e| Failure::usage(format!("cannot read the key file {}: {e}", path.display())))?;
+    let text =
+        text::read(path).map_err(|e| Failure::usage(format!("cannot read the key file {}: {e}", path.display())))?;
     parse(&text, format_args!("invalid key file {}", path.display()))
 }
 
 /// Creates a file that only its owner can access, and fsyncs it. Fails if the file exists.
-pub(super) fn create_private(path: &Path, text: &str) -> io::Result<()> {
+pub(super) fn create_private(path: &Path, contents: impl AsRef<[u8]>) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
+    let written = file.write_all(contents.as_ref()).and_then(|()| file.sync_all());
     if written.is_err() {
         // The write error is the one to report.
         let _ = std::fs::remove_file(path);
@@ -53,7 +44,7 @@ pub(super) fn create_private(path: &Path, text: &str) -> io::Result<()> {
 /// Saves a key to a new file.
 pub(super) fn save(key: &ApiKey, path: &Path) -> Result<(), Failure> {
     let shown = path.display();
-    create_private(path, &format!("{}\n", key.expose())).map_err(|error| {
+    create_private(path, format!("{}\n", key.expose())).map_err(|error| {
         let mut failure = if error.kind() == io::ErrorKind::AlreadyExists {
             Failure::new(
                 Exit::Failed,
@@ -105,9 +96,10 @@ mod tests {
     fn key_files_are_read_as_editors_save_them() {
         let dir = tempfile::tempdir().unwrap();
         let (path, key) = (dir.path().join("key"), ApiKey::generate());
-        for (mark, ending) in [("", ""), ("", "\n"), ("", " \r\n\r\n"), ("\u{feff}", "\r\n")] {
-            let text = format!("{mark}{}{ending}", key.expose());
+        for ending in ["", "\n", " \r\n\r\n"] {
+            let text = format!("\u{feff}{}{ending}", key.expose());
             for bytes in [
+                text.as_bytes()[3..].to_vec(),
                 text.clone().into_bytes(),
                 text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
                 text.encode_utf16().flat_map(u16::to_be_bytes).collect(),

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use mainstem_protocol::text::Pem;
 
 use super::api_key;
 use super::context::{self, Context};
@@ -136,8 +137,9 @@ pub(super) fn default_server_is_overridden() -> bool {
     named("MAINSTEM_SERVER") || env("MAINSTEM_CONTEXT").is_some() || in_use()
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, Failure> {
-    std::fs::read(path).map_err(|e| Failure::usage(format!("cannot read {}: {e}", path.display())))
+fn read(kind: Pem, path: &Path) -> Result<Vec<u8>, Failure> {
+    let text = kind.read(path).map(Vec::from);
+    text.map_err(|e| Failure::usage(format!("cannot read {}: {e}", path.display())))
 }
 
 /// Reads the key that MAINSTEM_KEY or MAINSTEM_KEY_FILE provides. An empty value is an error, because the command would
@@ -220,7 +222,8 @@ impl Connect {
     }
 
     fn open(&self) -> Result<Client, Failure> {
-        let (config, context) = self.config(env)?;
+        let (mut config, context) = self.config(env)?;
+        config.tls = self.tls(&context)?;
         let is_local = config.addresses.iter().all(|address| is_loopback_address(address));
         let mut client = Client::new(config)?;
         // A long-running command must use renewed certificates.
@@ -329,7 +332,8 @@ impl Connect {
         connect
     }
 
-    /// Returns the client's settings, and the context. The context has a key only if that key is meant for the servers.
+    /// Returns the client's settings without TLS, and the context. The context has a key only if that key is meant
+    /// for the servers.
     fn config(&self, env: impl Fn(&str) -> Option<String>) -> Result<(ClientConfig, Context), Failure> {
         for (name, flag) in [
             ("MAINSTEM_CONTEXT", &self.context),
@@ -386,26 +390,31 @@ impl Connect {
         };
         config.retry_for = self.connect_for;
         config.learn_nodes = !self.no_learn;
+        Ok((config, context))
+    }
+
+    /// Reads the certificate files. A file may be a pipe, so they are read only to connect.
+    fn tls(&self, context: &Context) -> Result<Option<TlsConfig>, Failure> {
         let given = context.tls.clone().unwrap_or_default();
         let ca = self.tls_ca.clone().or(given.ca);
         let cert = self.tls_cert.clone().or(given.cert);
         let key = self.tls_key.clone().or(given.key);
         let server_name = self.tls_server_name.clone().or(given.server_name);
-        if ca.is_some() || cert.is_some() || server_name.is_some() {
-            config.tls = Some(TlsConfig {
-                ca_pem: ca.as_deref().map(read).transpose()?,
-                identity_pem: match (cert, key) {
-                    (Some(cert), Some(key)) => Some((read(&cert)?, read(&key)?)),
-                    (Some(_), None) | (None, Some(_)) => {
-                        return Err(Failure::usage(
-                            "a client certificate and its key must be given together (--tls-cert and --tls-key)",
-                        ));
-                    }
-                    (None, None) => None,
-                },
-                server_name,
-            });
+        if ca.is_none() && cert.is_none() && server_name.is_none() {
+            return Ok(None);
         }
-        Ok((config, context))
+        Ok(Some(TlsConfig {
+            ca_pem: ca.map(|ca| read(Pem::Certificates, &ca)).transpose()?,
+            identity_pem: match (cert, key) {
+                (Some(cert), Some(key)) => Some((read(Pem::Certificates, &cert)?, read(Pem::PrivateKey, &key)?)),
+                (Some(_), None) | (None, Some(_)) => {
+                    return Err(Failure::usage(
+                        "a client certificate and its key must be given together (--tls-cert and --tls-key)",
+                    ));
+                }
+                (None, None) => None,
+            },
+            server_name,
+        }))
     }
 }

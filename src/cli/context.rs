@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use mainstem_protocol::text;
 use serde::{Deserialize, Serialize};
 
 use super::api_key;
@@ -178,7 +179,7 @@ pub(super) fn current() -> Result<Option<Context>, Failure> {
 
 fn current_in(home: &Path) -> Result<Option<String>, Failure> {
     let path = home.join("current-context");
-    match std::fs::read_to_string(&path) {
+    match text::read(&path) {
         Ok(name) => Ok(Some(name.trim().to_owned()).filter(|n| !n.is_empty())),
         // The file does not exist, or the directory is inaccessible and so holds no usable contexts.
         Err(_) if path.symlink_metadata().is_err() => Ok(None),
@@ -201,7 +202,7 @@ pub(super) fn load(name: &str) -> Result<Context, Failure> {
 
 fn load_in(home: &Path, name: &str) -> Result<Context, Failure> {
     let path = path_of(home, name)?;
-    let text = std::fs::read_to_string(&path).map_err(|e| {
+    let text = text::read(&path).map_err(|e| {
         if e.kind() != io::ErrorKind::NotFound {
             return Failure::from(e).context(path.display());
         }
@@ -290,7 +291,7 @@ pub(super) fn save_generated(region: &str, servers: Vec<String>, ca: &Path, key:
     context.servers = servers;
     context.tls.get_or_insert_default().ca = Some(ca.to_owned());
     replace(&path_of(&home, &name)?, |new| {
-        api_key::create_private(new, &context.to_toml())
+        api_key::create_private(new, context.to_toml())
     })?;
     if name != region {
         output::warning(format!(
@@ -365,7 +366,7 @@ impl ContextArgs {
                 crate::client::ClientConfig::new(context.servers.clone()).check()?;
                 let path = path_of(home, &name)?;
                 if context.key.is_some() {
-                    replace(&path, |new| api_key::create_private(new, &context.to_toml()))?;
+                    replace(&path, |new| api_key::create_private(new, context.to_toml()))?;
                 } else {
                     confirm_dropping_key(home, &name, yes, "Replace")?;
                     write(&path, &context.to_toml())?;

@@ -137,13 +137,6 @@ impl Failure {
     }
 }
 
-/// The methods of types that both client APIs share return the released error.
-impl From<mainstem_client::ClientError> for Failure {
-    fn from(error: mainstem_client::ClientError) -> Self {
-        ClientError::from(error).into()
-    }
-}
-
 impl From<ClientError> for Failure {
     fn from(e: ClientError) -> Self {
         let exit = if e.is_expectation_failed() {

@@ -185,14 +185,6 @@ fn rights(remote: &Remote) -> String {
     }
 }
 
-/// Returns the options of each link. Servers of earlier releases have none.
-async fn link_policies(client: &Client) -> Result<Vec<LinkPolicy>, Failure> {
-    match client.link_policies().await {
-        Err(error) if error.may_be_unknown_method() => Ok(Vec::new()),
-        result => Ok(result?),
-    }
-}
-
 /// Returns the names of the sharing options that this cluster has set on a link.
 fn shared(policies: &[LinkPolicy], cluster: &str) -> Vec<&'static str> {
     let link = policies.iter().find(|link| link.cluster == cluster);
@@ -421,7 +413,7 @@ impl GatewayArgs {
                 let before = rights.map_or_else(Vec::new, |rights| std::mem::replace(&mut remote.rights, rights));
                 let ends_sharing = share.as_ref().is_some_and(|share| !share.contains(&Share::Users));
                 if (ends_sharing || before.iter().any(|right| !remote.rights.contains(right)))
-                    && shared(&link_policies(&client).await?, &name).contains(&"users")
+                    && shared(&client.link_policies().await?, &name).contains(&"users")
                 {
                     let is_lost =
                         |grant: &Grant| ends_sharing || grant.actions().any(|action| !allows(&remote, action));
@@ -432,7 +424,7 @@ impl GatewayArgs {
                     set_sharing(&client, &name, &share).await?;
                 }
                 let status = await_link_state(&client, &name, false, renew).await?;
-                print_outcome(&status, &link_policies(&client).await?, format)
+                print_outcome(&status, &client.link_policies().await?, format)
             }
             GatewayCommand::Rm { name, yes } => {
                 find(&client, &name).await?;
@@ -443,10 +435,10 @@ impl GatewayArgs {
                 output::status(format!("removed the link to {name}"));
                 Ok(())
             }
-            GatewayCommand::Ls { format } => list(&client.remotes().await?, &link_policies(&client).await?, format),
+            GatewayCommand::Ls { format } => list(&client.remotes().await?, &client.link_policies().await?, format),
             GatewayCommand::Info { name, format } => {
                 let status = find(&client, &name).await?;
-                let policies = link_policies(&client).await?;
+                let policies = client.link_policies().await?;
                 if format.format == Format::Json {
                     return output::json(&status_json(&status, &policies));
                 }
@@ -465,7 +457,7 @@ impl GatewayArgs {
                 ))
             }
             GatewayCommand::Report { format } => {
-                report(&client.remotes().await?, &link_policies(&client).await?, format)
+                report(&client.remotes().await?, &client.link_policies().await?, format)
             }
             GatewayCommand::Pause { name } => pause(&client, &name, true).await,
             GatewayCommand::Resume { name } => pause(&client, &name, false).await,
@@ -491,7 +483,7 @@ async fn pause(client: &Client, name: &str, paused: bool) -> Result<(), Failure>
     client.set_remote(remote, false).await?;
     print_outcome(
         &await_link_state(client, name, paused, false).await?,
-        &link_policies(client).await?,
+        &client.link_policies().await?,
         FormatArg { format: Format::Table },
     )
 }

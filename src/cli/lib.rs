@@ -52,7 +52,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use mainstem_client::current as client;
+use mainstem_client as client;
 
 pub use arguments::{report_parse_error, with_shorthands};
 pub use connect::Globals;

@@ -6,10 +6,12 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use rustix::process::Signal;
 use tokio::process::{Child, Command};
 
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
+use super::signals::signal_group;
 use super::signals::{Signals, StopSignal};
 use super::{output, units};
 use crate::client::{Bucket, BucketSettings, Client, ClientError, Lock, RetryClass};
@@ -52,17 +54,6 @@ pub struct LockArgs {
     connect: Connect,
 }
 
-/// Sends a signal to the command's process group.
-fn signal(group: Option<u32>, signal: libc::c_int) {
-    if let Some(group) = group.and_then(|pid| libc::pid_t::try_from(pid).ok()) {
-        // SAFETY: `kill` takes no pointers, and the process group was created by this process.
-        #[allow(unsafe_code)]
-        unsafe {
-            libc::kill(-group, signal);
-        }
-    }
-}
-
 /// A process that kills the command's process group if this process dies, which closes the pipe between them. Dropping
 /// the watchdog disarms it.
 struct Watchdog(std::process::Child);
@@ -102,16 +93,14 @@ impl Drop for Watchdog {
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 fn kill_with_parent(command: &mut Command) -> &mut Command {
-    let parent = std::process::id();
+    let parent = rustix::process::getpid();
     // SAFETY: the closure only makes two system calls, which are async-signal-safe.
     unsafe {
         command.pre_exec(move || {
-            if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {
-                return Err(std::io::Error::last_os_error());
-            }
-            // The parent may have died before `prctl` took effect.
-            if libc::getppid() as u32 != parent {
-                return Err(std::io::Error::from_raw_os_error(libc::ESRCH));
+            rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+            // The parent may have died before that call took effect.
+            if rustix::process::getppid() != Some(parent) {
+                return Err(rustix::io::Errno::SRCH.into());
             }
             Ok(())
         })
@@ -126,9 +115,9 @@ fn kill_with_parent(command: &mut Command) -> &mut Command {
 
 async fn terminate(child: &mut Child, grace: Duration) -> Result<(), Failure> {
     let group = child.id();
-    signal(group, libc::SIGTERM);
+    signal_group(group, Signal::TERM);
     let ended = tokio::time::timeout(grace, child.wait()).await;
-    signal(group, libc::SIGKILL);
+    signal_group(group, Signal::KILL);
     if ended.is_err() {
         child.wait().await?;
     }

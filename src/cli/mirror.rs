@@ -65,8 +65,7 @@ enum MirrorCommand {
     ///
     /// The current writer stops, waits until this cluster has every message, and becomes a mirror. No message is lost.
     ///
-    /// The stream's consumers continue here, and no message whose ack was confirmed is redelivered. This requires
-    /// cluster version 3 in both clusters. Otherwise, create the consumers here first.
+    /// The stream's consumers continue here, and no message whose ack was confirmed is redelivered.
     Promote {
         /// Stream name
         stream: String,
@@ -128,15 +127,10 @@ pub(super) fn role_name(role: MirrorRole) -> &'static str {
     }
 }
 
-/// Returns the shard's lag in messages at the last contact with its origin, or `None` if there was no contact yet.
-fn last_known_lag(shard: &MirrorShard) -> Option<u64> {
-    Some(shard.origin_tail?.saturating_sub(shard.tail))
-}
-
 /// Returns the shard's current lag in messages, or `None` if its origin is out of contact.
 fn current_lag(shard: &MirrorShard) -> Option<u64> {
     shard.behind_us?;
-    last_known_lag(shard)
+    shard.behind()
 }
 
 /// Describes the replication state of a shard.
@@ -202,7 +196,7 @@ fn print_consumers(mirror: &Mirror) -> Result<(), Failure> {
     let Some(consumers) = followed_consumers(mirror) else {
         let is_connected = mirror.shards.iter().all(|shard| shard.behind_us.is_some());
         if mirror.role() == MirrorRole::Mirror && is_connected {
-            output::line("consumers: not mirrored, because a cluster is below cluster version 3")?;
+            output::line("consumers: not mirrored yet")?;
         }
         return Ok(());
     };
@@ -426,7 +420,7 @@ fn status(found: &ListMirrorsResponse, stream: &str, format: FormatArg) -> Resul
 
 /// Describes the messages that a forced promotion may leave behind.
 fn forced_promotion_warning(mirror: &Mirror) -> String {
-    let messages: Option<u64> = mirror.shards.iter().map(last_known_lag).sum();
+    let messages: Option<u64> = mirror.shards.iter().map(MirrorShard::behind).sum();
     let heard = mirror.shards.iter().filter_map(|shard| shard.heard_us).min();
     let heard = heard.map_or_else(String::new, |heard| format!(" ({})", show_time_us(heard)));
     let lacks = match messages {

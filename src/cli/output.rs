@@ -112,11 +112,9 @@ pub(super) fn pairs(pairs: &[(&str, String)]) -> String {
 
 /// Wraps a line of text for the standard output at spaces, if that is a terminal. Continuation lines are indented.
 pub(super) fn wrapped(text: &str) -> String {
-    wrap(
-        &printable_lines(text),
-        terminal_width().unwrap_or(usize::MAX).saturating_sub(4),
-    )
-    .join("\n    ")
+    let width = terminal_width().unwrap_or(usize::MAX).saturating_sub(4);
+    let text = printable_lines(text);
+    Vec::from_iter(text.split('\n').map(|line| wrap(line, width).join("\n    "))).join("\n")
 }
 
 /// Returns a stream's name, with its namespace unless that is the default one.
@@ -130,12 +128,8 @@ pub(super) fn qualified_name(namespace: &str, name: &str) -> String {
 
 /// Quotes a text for a POSIX shell, if necessary.
 pub(super) fn shell_word(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:=/@+".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', "'\\''"))
-    }
+    let quoted = shlex::Quoter::new().allow_nul(true).quote(text);
+    quoted.expect("only NUL cannot be quoted").into_owned()
 }
 
 /// Inserts `bytes` into a JSON object: under `name` if they are valid UTF-8, and otherwise base64-encoded under

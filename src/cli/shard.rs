@@ -132,21 +132,24 @@ struct StepDownJson {
     took_us: u64,
 }
 
+/// Prints the shards of one stream, or of all streams.
+pub(super) async fn list(client: &Client, stream: Option<&str>, format: FormatArg) -> Result<(), Failure> {
+    let report = client.cluster_report(stream, Vec::new()).await?;
+    match format.format {
+        Format::Json => output::json(&shards_json(&report)),
+        Format::Table if report.shards.is_empty() => {
+            output::status("no shards; create a stream with `mainstem stream create NAME`");
+            Ok(())
+        }
+        Format::Table => output::data(shard_page(&report).as_bytes()),
+    }
+}
+
 impl ShardArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
         match self.command {
-            ShardCommand::Ls { stream, format } => {
-                let report = client.cluster_report(stream.as_deref(), Vec::new()).await?;
-                match format.format {
-                    Format::Json => output::json(&shards_json(&report)),
-                    Format::Table if report.shards.is_empty() => {
-                        output::status("no shards; create a stream with `mainstem stream create NAME`");
-                        Ok(())
-                    }
-                    Format::Table => output::data(shard_page(&report).as_bytes()),
-                }
-            }
+            ShardCommand::Ls { stream, format } => list(&client, stream.as_deref(), format).await,
             ShardCommand::Move {
                 target,
                 from,

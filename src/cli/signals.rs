@@ -52,3 +52,10 @@ fn is_ignored(kind: SignalKind) -> bool {
             && action.sa_sigaction == libc::SIG_IGN
     }
 }
+
+/// Sends a signal to the process group that a child leads. A group that no longer exists is ignored.
+pub(crate) fn signal_group(child: Option<u32>, signal: rustix::process::Signal) {
+    if let Some(group) = child.and_then(|id| rustix::process::Pid::from_raw(id.try_into().ok()?)) {
+        let _ = rustix::process::kill_process_group(group, signal);
+    }
+}

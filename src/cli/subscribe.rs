@@ -136,7 +136,6 @@ pub(super) fn freshness_note(fresh: &proto::Freshness) -> String {
     };
     let behind = match (fresh.missing_bytes, fresh.unapplied_entries) {
         (0, 0) => String::new(),
-        // Older servers do not send the size.
         (0, n) => format!(", {} entries not applied yet", show_count(n)),
         (bytes, _) => format!("; about {} of newer messages are missing", show_size(bytes)),
     };

@@ -4,9 +4,13 @@
 //! dropped. If the table is still too wide, minor columns are hidden, long text is wrapped at spaces, and the widest
 //! columns move to lines below their row. As a last resort, each row becomes a list of names and values.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::io::{self, IsTerminal as _};
 use std::time::SystemTime;
+
+use textwrap::WordSplitter;
+use textwrap::core::display_width;
 
 use super::output::printable_lines;
 
@@ -32,7 +36,7 @@ impl Column {
         self.cells
             .iter()
             .chain([&self.name])
-            .map(|cell| width_of(cell))
+            .map(|cell| display_width(cell))
             .max()
             .unwrap_or(0)
     }
@@ -40,12 +44,12 @@ impl Column {
     /// Returns the column's width when its long cells are wrapped.
     fn narrow_width(&self) -> usize {
         let words = self.cells.iter().flat_map(|cell| cell.split(' '));
-        let longest_word = words.chain([self.name.as_str()]).map(width_of).max().unwrap_or(0);
+        let longest_word = words.chain([self.name.as_str()]).map(display_width).max().unwrap_or(0);
         self.full_width().min(longest_word.max(TEXT_WIDTH_MIN))
     }
 
     fn pad(&self, text: &str, width: usize) -> String {
-        let padding = " ".repeat(width.saturating_sub(width_of(text)));
+        let padding = " ".repeat(width.saturating_sub(display_width(text)));
         if self.is_right_aligned {
             padding + text
         } else {
@@ -139,7 +143,7 @@ impl Table {
             let cells = columns.iter().zip(&widths);
             let cells: Vec<_> = cells.map(|(column, width)| wrap(&column.cells[row], *width)).collect();
             for index in 0..cells.iter().map(Vec::len).max().unwrap_or(0) {
-                let parts = cells.iter().map(|cell| cell.get(index).map_or("", String::as_str));
+                let parts = cells.iter().map(|cell| cell.get(index).map_or("", |part| &**part));
                 lines.push(line(parts.collect()));
             }
             for column in below.iter().filter(|column| !column.cells[row].is_empty()) {
@@ -218,41 +222,17 @@ fn shorten_times(cell: &str, now: SystemTime) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// Returns the display width of a text: two cells for East Asian characters and emoji, none for combining accents.
-fn width_of(text: &str) -> usize {
-    let width = |c: char| match u32::from(c) {
-        0x300..=0x36f | 0x200b..=0x200f | 0xfe00..=0xfe0f => 0,
-        0x1100..=0x115f | 0x2e80..=0xa4cf | 0xac00..=0xd7a3 | 0xf900..=0xfaff | 0xff00..=0xff60 => 2,
-        0x1_f300..=0x1_faff | 0x2_0000..=0x3_fffd => 2,
-        _ => 1,
-    };
-    text.chars().map(width).sum()
-}
-
 /// Wraps a line at spaces. A word that is wider than `width` stays whole.
-pub(super) fn wrap(text: &str, width: usize) -> Vec<String> {
-    let mut lines: Vec<String> = Vec::new();
-    let mut used = 0;
-    for word in text.split(' ') {
-        let word_width = width_of(word);
-        match lines.last_mut() {
-            Some(line) if used + 1 + word_width <= width => {
-                line.push(' ');
-                line.push_str(word);
-                used += 1 + word_width;
-            }
-            Some(_) | None => {
-                lines.push(word.to_owned());
-                used = word_width;
-            }
-        }
-    }
-    lines
+pub(super) fn wrap(text: &str, width: usize) -> Vec<Cow<'_, str>> {
+    let options = textwrap::Options::new(width)
+        .break_words(false)
+        .word_splitter(WordSplitter::NoHyphenation);
+    textwrap::wrap(text, options)
 }
 
 /// Names and values, one pair per line, with the values aligned and wrapped to `width`.
 pub(super) fn pairs(pairs: &[(&str, String)], width: usize) -> String {
-    let names = pairs.iter().map(|(name, _)| width_of(name)).max().unwrap_or(0);
+    let names = pairs.iter().map(|(name, _)| display_width(name)).max().unwrap_or(0);
     let values = width.saturating_sub(names + GAP);
     let mut text = String::new();
     for (name, value) in pairs {
@@ -265,22 +245,30 @@ pub(super) fn pairs(pairs: &[(&str, String)], width: usize) -> String {
 }
 
 /// The number of columns of the standard output; `None` if it is not a terminal.
-#[allow(unsafe_code)]
 pub(super) fn terminal_width() -> Option<usize> {
     if !io::stdout().is_terminal() {
         return None;
     }
-    let mut size = libc::winsize {
-        ws_row: 0,
-        ws_col: 0,
-        ws_xpixel: 0,
-        ws_ypixel: 0,
-    };
-    // SAFETY: the request writes only to `size`, and leaves it unchanged if it fails.
-    unsafe { libc::ioctl(libc::STDOUT_FILENO, libc::TIOCGWINSZ, &raw mut size) };
-    Some(if size.ws_col == 0 {
-        WIDTH_DEFAULT
-    } else {
-        size.ws_col.into()
-    })
+    let columns = rustix::termios::tcgetwinsize(io::stdout()).map_or(0, |size| size.ws_col);
+    Some(if columns == 0 { WIDTH_DEFAULT } else { columns.into() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_stay_whole() {
+        assert_eq!(
+            wrap("see eu-west-1.example:7411 or n2", 8),
+            ["see", "eu-west-1.example:7411", "or n2"]
+        );
+        assert_eq!(wrap("", 8), [""]);
+    }
+
+    #[test]
+    fn width_is_counted_in_terminal_cells() {
+        assert_eq!(wrap("✅✅ ab", 6), ["✅✅", "ab"]);
+        assert_eq!(wrap("ที่ ab", 4), ["ที่ ab"]);
+    }
 }

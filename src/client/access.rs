@@ -4,11 +4,11 @@ use super::admin::{request_id, required};
 use super::config::GRPC_MESSAGE_BYTES_MAX;
 use super::connection::{Bearer, Channel, Idempotency};
 use super::error::ClientError;
-use crate::current::{ApiKey, Client};
 use crate::message;
 use crate::wire::v1;
 use crate::wire::v1::access_service_client::AccessServiceClient;
 use crate::wire::v1::shared_user_service_client::SharedUserServiceClient;
+use crate::{ApiKey, Client};
 
 /// Number of users or roles per page. One user can have many grants, so a page of 1,000 could exceed the message limit.
 const PAGE_SIZE: u32 = 200;
@@ -39,7 +39,7 @@ impl Client {
     /// used.
     ///
     /// ```no_run
-    /// use mainstem_client::current::{ApiKey, Client, ClientConfig, TlsConfig};
+    /// use mainstem_client::{ApiKey, Client, ClientConfig, TlsConfig};
     ///
     /// # fn example() -> Result<(), Box<dyn std::error::Error>> {
     /// let key = ApiKey::parse(&std::fs::read_to_string("billing.key")?)?;

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mainstem_protocol::feature::Feature;
 use tonic::Request;
 
 use super::config::GRPC_MESSAGE_BYTES_MAX;
@@ -12,10 +11,8 @@ use super::error::{ClientError, RetryClass};
 use super::message::{Expect, Message};
 use super::publisher::{Moment, PubAck};
 use super::reader::{Fetched, Start};
-use crate::current::Client;
+use crate::Client;
 use crate::message;
-use crate::model::counter::INCREMENT;
-use crate::wire::JETSTREAM_SETTINGS;
 use crate::wire::options::STREAM;
 use crate::wire::v1::publish_service_client::PublishServiceClient;
 use crate::wire::v1::read_service_client::ReadServiceClient;
@@ -26,7 +23,7 @@ use crate::wire::{requirement, v1};
 /// Selects the messages that a purge deletes.
 ///
 /// ```
-/// use mainstem_client::current::Purge;
+/// use mainstem_client::Purge;
 ///
 /// let purge = Purge { keep: Some(10), filter: "orders.eu.>".into(), ..Purge::default() };
 /// assert!(purge.shards.is_empty(), "all shards");
@@ -47,11 +44,11 @@ pub struct Purge {
 impl Purge {
     /// A purge of the messages whose subject matches `filter`. Fails if the filter is empty, which would otherwise
     /// select every message.
-    pub fn matching(filter: impl Into<String>) -> Result<Self, crate::ClientError> {
+    pub fn matching(filter: impl Into<String>) -> Result<Self, ClientError> {
         let filter = filter.into();
         if filter.is_empty() {
             let message = "the purge filter is empty; to remove every message, use `Purge::default()`";
-            return Err(ClientError::invalid("INVALID_ARGUMENT", message).into());
+            return Err(ClientError::invalid("INVALID_ARGUMENT", message));
         }
         Ok(Purge {
             filter,
@@ -88,10 +85,7 @@ impl Client {
     /// and keeps an operator's other edits. Fails if that needs a setting that cannot be edited, or deletes messages, or if
     /// an operator has removed the subjects.
     pub async fn ensure_stream(&self, spec: v1::StreamSpec) -> Result<(v1::Stream, bool), ClientError> {
-        match self.declare_stream(spec.clone(), true).await {
-            Err(error) if error.may_be_unknown_method() => self.create_stream(spec).await,
-            result => result,
-        }
+        self.declare_stream(spec, true).await
     }
 
     /// Validates settings without changing anything, and returns them as they would be stored.
@@ -109,7 +103,6 @@ impl Client {
             spec.namespace = self.namespace();
         }
         let newer = requirement(STREAM, &spec, None);
-        let has_jetstream_settings = spec.jetstream.is_some() || spec.republish.is_some();
         let request = message!(v1::CreateStreamRequest {
             spec: Some(spec),
             request_id: request_id(),
@@ -118,10 +111,6 @@ impl Client {
             .connection
             .call(Idempotency::Safe, async |c| {
                 self.connection.require_settings(&c, newer.as_ref()).await?;
-                if has_jetstream_settings {
-                    let what = "the fields jetstream and republish";
-                    self.connection.require_feature(&c, JETSTREAM_SETTINGS, what).await?;
-                }
                 if keeps_edits {
                     return streams(c).ensure_stream(self.request(request.clone())).await;
                 }
@@ -305,12 +294,7 @@ impl Client {
             upto: Some(v1::purge_stream_request::Upto::OnlySequence(sequence)),
             stream_id: self.resolve_stream_id(stream).await?,
         });
-        let call = async |c| {
-            self.connection
-                .require_version(&c, Feature::MessageDeletion.version(), "removing a single message")
-                .await?;
-            streams(c).purge_stream(self.request(request.clone())).await
-        };
+        let call = async |c| streams(c).purge_stream(self.request(request.clone())).await;
         Ok(self.connection.call(Idempotency::Safe, call).await?.purged_messages > 0)
     }
 
@@ -441,20 +425,11 @@ impl Client {
             return Err(ClientError::invalid("REQUEST_TOO_LARGE", message));
         }
         let started = Moment::now();
-        let is_increment = |message: &v1::Message| message.headers.iter().any(|header| header.name == INCREMENT);
-        let newer = if request.atomic {
-            Some("an atomic publish")
-        } else {
-            request.messages.iter().any(is_increment).then_some("a counter")
-        };
         // Set while an earlier attempt was cancelled or ended with an unknown outcome.
         let may_be_stored = AtomicBool::new(false);
         let response = self
             .connection
             .call_for_stream(Some(stream), repeat, async |c| {
-                if let Some(what) = newer {
-                    self.connection.require_version_2_cached(&c, what).await?;
-                }
                 let before = may_be_stored.swap(true, Ordering::Relaxed);
                 let ago = started.ago_us();
                 let request = message!(v1::PublishRequest {

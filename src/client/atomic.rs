@@ -3,7 +3,7 @@
 use super::error::ClientError;
 use super::message::Message;
 use super::publisher::PubAck;
-use crate::current::Client;
+use crate::Client;
 use crate::idempotency::Idempotency;
 use crate::message;
 use crate::wire::v1;
@@ -11,7 +11,7 @@ use crate::wire::v1;
 /// Preconditions of an atomic publish. If any of them fails, nothing is stored.
 ///
 /// ```
-/// use mainstem_client::current::Expectations;
+/// use mainstem_client::Expectations;
 ///
 /// let unchanged = Expectations::new().subject("account.anna", 17).subject("account.bert", 0);
 /// ```

@@ -6,7 +6,7 @@ use super::admin::{request_id, required};
 use super::config::GRPC_MESSAGE_BYTES_MAX;
 use super::connection::{Channel, Idempotency};
 use super::error::ClientError;
-use crate::current::Client;
+use crate::Client;
 use crate::message;
 use crate::wire::v1;
 use crate::wire::v1::backup_service_client::BackupServiceClient;
@@ -167,9 +167,28 @@ impl Client {
             name,
             stream_id: stream.stream_id.clone(),
             content: Some(content),
+            dry_run: None,
         });
         let call = async |c| backup(c).import_nats(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await
+    }
+
+    /// Checks that [`import_nats`](Self::import_nats) would accept `content` for the stream `name`. Stores nothing.
+    pub async fn check_nats_import(
+        &self,
+        name: &str,
+        dry_run: v1::NatsDryRun,
+        content: v1::import_nats_request::Content,
+    ) -> Result<(), ClientError> {
+        let request = message!(v1::ImportNatsRequest {
+            namespace: self.namespace(),
+            name: name.to_owned(),
+            stream_id: String::new(),
+            content: Some(content),
+            dry_run: Some(dry_run),
+        });
+        let call = async |c| backup(c).import_nats(self.request(request.clone())).await;
+        self.connection.call(Idempotency::Safe, call).await.map(drop)
     }
 
     /// Converts the settings of a Kafka topic, and lists the obstacles to its import.
@@ -228,8 +247,7 @@ impl Client {
     /// Returns the users with the hashes of their keys, the roles and the namespace quotas. Needs the role `admin`.
     pub async fn export_access(&self) -> Result<v1::AccessBackup, ClientError> {
         let (users, mut carried_users) = (self.export_users(false).await?, self.export_users(true).await?);
-        // An earlier release lists its local users again.
-        carried_users.retain(|user| user.name.contains('/') && !user.credentials.is_empty());
+        carried_users.retain(|user| !user.credentials.is_empty());
         let mut roles = self.list_roles().await?;
         roles.retain(|role| !role.built_in);
         let quotas = self.namespace_quotas().await?.into_iter();

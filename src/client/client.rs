@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::connection::Connection;
-use crate::current::{ClientConfig, ClientError, PublisherBuilder, ReaderBuilder, proto};
+use crate::{ClientConfig, ClientError, PublisherBuilder, ReaderBuilder, proto};
 
 /// A handle to a cluster. Cloning is cheap, and clones share connections.
 ///
@@ -13,7 +13,7 @@ use crate::current::{ClientConfig, ClientError, PublisherBuilder, ReaderBuilder,
 /// has identified the leader of a stream, publishes go directly to that node.
 ///
 /// ```no_run
-/// use mainstem_client::current::{Client, ClientError};
+/// use mainstem_client::{Client, ClientError};
 ///
 /// # async fn example() -> Result<(), ClientError> {
 /// let client = Client::connect("127.0.0.1:7411").await?;

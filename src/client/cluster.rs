@@ -9,7 +9,7 @@ use super::config::GRPC_MESSAGE_BYTES_MAX;
 use super::connection::liveness::{Inbox, READER_PROBE_DELAY};
 use super::connection::{Channel, Idempotency};
 use super::error::ClientError;
-use crate::current::Client;
+use crate::Client;
 use crate::message;
 use crate::model::NodeId;
 use crate::model::node_name::{self, Known};
@@ -18,8 +18,7 @@ use crate::wire::v1::cluster_service_client::ClusterServiceClient;
 use crate::wire::v1::settings_service_client::SettingsServiceClient;
 use crate::wire::v1::upgrade_service_client::UpgradeServiceClient;
 
-/// Number of shards per page of a cluster report. The value is large because older servers rebuild the whole report for
-/// each page.
+/// Number of shards per page of a cluster report.
 const REPORT_PAGE_SIZE: u32 = 10_000;
 
 fn cluster(channel: Channel) -> ClusterServiceClient<Channel> {
@@ -33,7 +32,7 @@ const NODE_LOOKUP_TIMEOUT_US: u64 = 300_000;
 /// The shard or Raft group that a command applies to.
 ///
 /// ```
-/// use mainstem_client::current::Target;
+/// use mainstem_client::Target;
 ///
 /// let shard = Target::Shard { stream: "ORDERS".into(), index: 0 };
 /// assert_ne!(shard, Target::Group(7));
@@ -300,27 +299,14 @@ impl Client {
         required(self.connection.call(Idempotency::Safe, call).await?.node)
     }
 
-    /// Updates cluster-wide settings. Fields absent from the request are unchanged, and the request ID is filled in.
-    ///
-    /// [`cluster`](Self::cluster) returns the current settings and their defaults.
-    pub async fn update_settings(
-        &self,
-        mut request: v1::UpdateSettingsRequest,
-    ) -> Result<v1::ClusterSettings, ClientError> {
-        request.request_id = request_id();
-        let call = async |c| cluster(c).update_settings(self.request(request.clone())).await;
-        required(self.connection.call(Idempotency::Safe, call).await?.settings)
-    }
-
-    /// Returns all cluster-wide settings and their defaults. Older servers fail with the code `Unimplemented`.
+    /// Returns all cluster-wide settings and their defaults.
     pub async fn settings(&self) -> Result<v1::GetSettingsResponse, ClientError> {
         let request = v1::GetSettingsRequest::default();
         let call = async |c| SettingsServiceClient::new(c).get_settings(self.request(request)).await;
         self.connection.call(Idempotency::Safe, call).await
     }
 
-    /// Like [`update_settings`](Self::update_settings), but can also set the default number of replicas. Older servers
-    /// fail with the code `Unimplemented`.
+    /// Changes the cluster-wide settings that are present in `changes`, and returns all settings.
     pub async fn set_settings(&self, changes: v1::SettingValues) -> Result<v1::SettingValues, ClientError> {
         let request = message!(v1::SetSettingsRequest {
             settings: Some(changes),

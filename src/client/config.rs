@@ -3,6 +3,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use mainstem_protocol::text::Pem;
 use rustls::RootCertStore;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
@@ -32,13 +33,13 @@ static SYSTEM_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
     roots
 });
 
-/// Connection settings for a [`Client`](crate::current::Client).
+/// Connection settings for a [`Client`](crate::Client).
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use mainstem_client::current::{Client, ClientConfig};
+/// use mainstem_client::{Client, ClientConfig};
 ///
-/// # fn example() -> Result<(), mainstem_client::current::ClientError> {
+/// # fn example() -> Result<(), mainstem_client::ClientError> {
 /// let mut config = ClientConfig::new(["10.0.0.1:7411", "10.0.0.2:7411"]);
 /// config.call_timeout = Duration::from_secs(5);
 /// let client = Client::new(config)?;
@@ -116,11 +117,7 @@ impl ClientConfig {
     }
 
     /// Validates the addresses and certificates without connecting.
-    pub fn check(&self) -> Result<(), crate::ClientError> {
-        Ok(self.validate()?)
-    }
-
-    pub(crate) fn validate(&self) -> Result<(), ClientError> {
+    pub fn check(&self) -> Result<(), ClientError> {
         if self.addresses.is_empty() {
             return Err(ClientError::invalid(
                 reason::BAD_CONFIG,
@@ -180,12 +177,24 @@ impl ClientConfig {
             .map_err(|e| bad(e.to_string()))?;
         if scheme == "https" {
             let given = tls.unwrap_or_default();
+            let decode = |kind: Pem, field: &str, pem: &[u8]| {
+                let invalid =
+                    |e| ClientError::invalid(reason::BAD_CONFIG, format!("invalid TLS settings: {field}: {e}"));
+                kind.decode(pem).map_err(invalid)
+            };
             let mut tls = match &given.ca_pem {
-                Some(ca) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)),
+                Some(ca) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(decode(
+                    Pem::Certificates,
+                    "ca_pem",
+                    ca,
+                )?)),
                 None => ClientTlsConfig::new().trust_anchors(SYSTEM_ROOTS.roots.iter().cloned()),
             };
             if let Some((certificate, key)) = &given.identity_pem {
-                tls = tls.identity(Identity::from_pem(certificate, key));
+                tls = tls.identity(Identity::from_pem(
+                    decode(Pem::Certificates, "identity_pem", certificate)?,
+                    decode(Pem::PrivateKey, "identity_pem", key)?,
+                ));
             }
             if let Some(name) = &given.server_name {
                 tls = tls.domain_name(name);
@@ -217,5 +226,19 @@ mod tests {
             assert!(e.message.contains("host:port"), "{e}");
         }
         assert!(ClientConfig::new([""; 0]).check().is_err());
+    }
+
+    #[test]
+    fn ca_without_a_certificate_is_rejected() {
+        let mut config = ClientConfig::new([DEFAULT_ADDRESS]);
+        config.tls = Some(TlsConfig {
+            ca_pem: Some(b"\x30\x82\x01\x00".to_vec()),
+            ..TlsConfig::default()
+        });
+        let error = config.check().expect_err("DER is not PEM");
+        assert!(
+            error.message.contains("ca_pem: it has no usable certificate"),
+            "{error}"
+        );
     }
 }

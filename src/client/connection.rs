@@ -71,11 +71,6 @@ pub(crate) struct Connection {
     accepted: Arc<Mutex<HashSet<String>>>,
     /// Shared with every connection that is derived from this one.
     known_clusters: Arc<Mutex<KnownClusters>>,
-    /// When each address was last found to support forwarding. Shared with the parent, so that a region failover does
-    /// not repeat the check for every session.
-    forwarding_checks: Arc<Mutex<HashMap<String, Instant>>>,
-    /// Whether the cluster is known to run at version 2 or later.
-    has_version_2: AtomicBool,
 }
 
 /// The state of node discovery.
@@ -175,7 +170,7 @@ impl Connection {
         parent: Option<&Self>,
         known_clusters: Arc<Mutex<KnownClusters>>,
     ) -> Result<Arc<Self>, ClientError> {
-        config.validate()?;
+        config.check()?;
         let addresses = config.addresses.iter().map(|name| Address::new(name)).collect();
         Ok(Arc::new(Connection {
             config,
@@ -189,10 +184,6 @@ impl Connection {
             remote_streams: Mutex::default(),
             accepted: parent.map(|parent| Arc::clone(&parent.accepted)).unwrap_or_default(),
             known_clusters,
-            forwarding_checks: parent
-                .map(|parent| Arc::clone(&parent.forwarding_checks))
-                .unwrap_or_default(),
-            has_version_2: AtomicBool::new(false),
         }))
     }
 
@@ -236,13 +227,9 @@ impl Connection {
     }
 
     /// Opens a dedicated connection for a session, so that bulk data does not delay other calls.
-    pub(crate) async fn session_channel(&self, stream: &str) -> Result<(usize, Channel), ClientError> {
+    pub(crate) fn session_channel(&self, stream: &str) -> Result<(usize, Channel), ClientError> {
         self.reload_certificates();
         let index = self.choose(Some(stream));
-        self.check_forwarding(index)
-            .await
-            .map_err(|error| self.check_rejection(index, error))
-            .inspect_err(|e| self.fail_over(index, e))?;
         Ok((index, self.channel(index)?))
     }
 
@@ -371,12 +358,12 @@ impl Connection {
 
     /// Refreshes the cluster's ID and the node list, unless they were requested recently.
     pub(crate) async fn discover_nodes(&self, index: usize, channel: Channel) {
-        // The response would describe the linked cluster.
-        if self.linked.is_some() {
+        let is_unidentified = self.known_clusters.lock().is_empty();
+        // A forwarding connection only has to identify the cluster that forwards its calls.
+        if self.linked.is_some() && !is_unidentified {
             return;
         }
         {
-            let is_unidentified = self.known_clusters.lock().is_empty();
             let mut learned = self.discovery.lock();
             if !self.config.learn_nodes && !is_unidentified && !learned.stale {
                 return;
@@ -393,12 +380,12 @@ impl Connection {
             learned.at = Some(Instant::now());
             learned.stale = false;
         }
-        let mut client = ServerServiceClient::new(channel);
+        let mut client = ServerServiceClient::new(channel.with_destination(self.destination(index).direct()));
         let request = client.get_server_info(v1::GetServerInfoRequest::default());
         // On failure, keep using the known nodes.
         if let Ok(Ok(response)) = tokio::time::timeout(PROBE_TIMEOUT, request).await {
             let info = response.into_inner();
-            if self.verify_cluster(index, &info) {
+            if self.verify_cluster(index, &info) && self.linked.is_none() {
                 self.set_nodes(&info.nodes);
                 self.discovery.lock().catalog_problem = info.catalog_problem;
             }
@@ -451,10 +438,11 @@ impl Connection {
             let index = self.choose(stream);
             let channel = self.shared_channel(index)?;
             let has_next = failed_here + 1 < self.address_count();
-            let mut ready = self.check_forwarding(index).await;
-            if ready.is_ok() && has_next && !repeat.is_safe() {
-                ready = self.check_before_sending(index, &channel).await;
-            }
+            let ready = if has_next && !repeat.is_safe() {
+                self.check_before_sending(index, &channel).await
+            } else {
+                Ok(())
+            };
             let error = match ready {
                 Ok(()) => {
                     let call = attempt(channel.clone());

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::error::ClientError;
 use super::message::Message;
 use super::reason;
-use crate::current::Client;
+use crate::Client;
 use crate::idempotency::Idempotency;
 use crate::message;
 use crate::model::counter::{INCREMENT, increment_of};

@@ -19,10 +19,6 @@ fn cluster_uri(cluster: &str) -> String {
     format!("{CLUSTER_URI}{cluster}")
 }
 
-pub(crate) fn cluster_of(leader: &str) -> Option<&str> {
-    leader.strip_prefix(CLUSTER_URI)
-}
-
 /// Error reasons that the client produces or acts on. The server's reasons are listed in `docs/reference/errors.md`.
 pub mod reason {
     /// No server could be reached at any address.
@@ -39,15 +35,13 @@ pub mod reason {
     pub const STOPPING: &str = "STOPPING";
     /// The call timed out.
     pub const TIMED_OUT: &str = "TIMED_OUT";
-    /// The server is too old to support the call.
-    pub const TOO_OLD: &str = "TOO_OLD";
     /// An address, certificate or option is invalid.
     pub const BAD_CONFIG: &str = "BAD_CONFIG";
     /// The subject, key, headers or size of a message are invalid.
     pub const BAD_MESSAGE: &str = "BAD_MESSAGE";
     /// The server's response violates the protocol or fails its checksum.
     pub const BAD_ANSWER: &str = "BAD_ANSWER";
-    /// A precondition of a publish failed. [`ClientError::actual`](crate::current::ClientError::actual) holds the actual value.
+    /// A precondition of a publish failed. [`ClientError::actual`](crate::ClientError::actual) holds the actual value.
     pub const EXPECTATION_FAILED: &str = "EXPECTATION_FAILED";
     /// The stream has no such consumer.
     pub const CONSUMER_NOT_FOUND: &str = "CONSUMER_NOT_FOUND";
@@ -82,7 +76,7 @@ pub mod reason {
 /// A failed operation.
 ///
 /// ```no_run
-/// use mainstem_client::current::{Client, RetryClass};
+/// use mainstem_client::{Client, RetryClass};
 ///
 /// # async fn example(client: Client) {
 /// match client.get_stream("orders").await {
@@ -221,19 +215,12 @@ impl ClientError {
 
     /// Returns the linked cluster that is the stream's writer, if the error names one.
     pub fn cluster(&self) -> Option<&str> {
-        cluster_of(self.leader.as_deref()?)
+        self.leader.as_deref()?.strip_prefix(CLUSTER_URI)
     }
 
     /// Returns whether the stream, message or other resource does not exist.
     pub fn is_not_found(&self) -> bool {
         self.code == Code::NotFound
-    }
-
-    /// Returns whether the server may be too old for the call. This includes a denial by a linked cluster, which denies
-    /// the methods that it does not know.
-    #[doc(hidden)]
-    pub fn may_be_unknown_method(&self) -> bool {
-        self.code == Code::Unimplemented || self.reason == "REMOTE_DENIED"
     }
 
     /// Returns whether a precondition of the publish failed.

@@ -1,4 +1,4 @@
-//! Structured details of a [`ClientError`](crate::current::ClientError).
+//! Structured details of a [`ClientError`](crate::ClientError).
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -35,7 +35,7 @@ pub enum TlsMismatch {
 
 impl TlsMismatch {
     pub(crate) fn of(status: &Status) -> Option<Self> {
-        // A proxy or an older server sends a TLS alert instead of the header. HTTP/2 parses it as an oversized frame.
+        // A proxy sends a TLS alert instead of the header. HTTP/2 parses it as an oversized frame.
         if status.metadata().contains_key(TLS_REQUIRED_HEADER)
             || cause::<h2::Error>(status).and_then(h2::Error::reason) == Some(h2::Reason::FRAME_SIZE_ERROR)
         {

@@ -6,7 +6,7 @@ use super::admin::{reads, required};
 use super::connection::Idempotency;
 use super::error::ClientError;
 use super::message::StoredMessage;
-use crate::current::Client;
+use crate::Client;
 use crate::message;
 use crate::wire::v1;
 
@@ -70,9 +70,9 @@ impl Client {
     /// means that the message does not exist.
     ///
     /// ```no_run
-    /// use mainstem_client::current::proto::{GetLastBySubject, get_request::By};
+    /// use mainstem_client::proto::{GetLastBySubject, get_request::By};
     ///
-    /// # async fn example(client: mainstem_client::current::Client) -> Result<(), mainstem_client::current::ClientError> {
+    /// # async fn example(client: mainstem_client::Client) -> Result<(), mainstem_client::ClientError> {
     /// let last = |subject: &str| By::LastBySubject(GetLastBySubject { subject: subject.to_owned() });
     /// for found in client.get_many("orders", vec![last("orders.eu"), last("orders.us")]).await? {
     ///     println!("{}", found?.subject);

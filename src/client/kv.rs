@@ -18,20 +18,19 @@ use mainstem_protocol::kv::{BucketName, BucketSettings, Entry, format};
 pub use watch::{Watch, WatchEvent, WatchFrom};
 
 use self::errors::{about_bucket, about_key, invalid};
-use self::format::is_delete_marker;
 use super::error::{ClientError, RetryClass, reason};
 use super::message::{Expect, Message, StoredMessage};
 use super::publisher::{Moment, PubAck};
 use super::reader::{Reader, Start};
 use crate::coalescer::{CallKind, Coalescer};
 use crate::connection::Channel;
-use crate::current::proto::get_request::By;
-use crate::current::{Client, Purge, proto};
 use crate::idempotency::Idempotency;
 use crate::message;
 use crate::model::instruction::{TTL, span_us};
 use crate::model::micros;
+use crate::proto::get_request::By;
 use crate::wire::v1::key_value_service_client::KeyValueServiceClient;
+use crate::{Client, Purge, proto};
 
 /// Limits for coalescing concurrent calls into one request.
 const GET_BATCH_MAX: usize = 1_000;
@@ -54,7 +53,7 @@ pub struct EntryDetails {
 /// A key-value store backed by a dedicated stream.
 ///
 /// ```no_run
-/// use mainstem_client::current::{Client, ClientError};
+/// use mainstem_client::{Client, ClientError};
 ///
 /// # async fn example() -> Result<(), ClientError> {
 /// let client = Client::connect("127.0.0.1:7411").await?;
@@ -98,7 +97,7 @@ impl Bucket {
     /// A value expires after `ttl` unless it is overwritten. Each such write also replaces the history of the key.
     ///
     /// ```no_run
-    /// # async fn example(sessions: mainstem_client::current::Bucket) -> Result<(), mainstem_client::current::ClientError> {
+    /// # async fn example(sessions: mainstem_client::Bucket) -> Result<(), mainstem_client::ClientError> {
     /// sessions.with_ttl(std::time::Duration::from_secs(900)).put("user.17", "online").await?;
     /// # Ok(())
     /// # }
@@ -162,13 +161,13 @@ impl Bucket {
     }
 
     /// Returns the last revision of a key, which may be a delete marker.
-    pub(crate) async fn last_entry(&self, key: &str) -> Result<Option<Entry>, ClientError> {
+    async fn last_entry(&self, key: &str) -> Result<Option<Entry>, ClientError> {
         Ok(self.last(key).await?.map(|message| self.entry(message)))
     }
 
     /// Like [`last_entry`](Self::last_entry), after a failed write has reported the revision `actual`. Reads from the
     /// bucket's writer if a mirror has not received that revision yet.
-    pub(crate) async fn last_entry_since(&self, key: &str, actual: Option<u64>) -> Result<Option<Entry>, ClientError> {
+    async fn last_entry_since(&self, key: &str, actual: Option<u64>) -> Result<Option<Entry>, ClientError> {
         let last = self.last_entry(key).await?;
         if last.as_ref().map_or(0, |entry| entry.revision) >= actual.unwrap_or(0) {
             return Ok(last);
@@ -181,18 +180,6 @@ impl Bucket {
             // The revision has expired or was purged.
             Ok(_) | Err(_) => Ok(last),
         }
-    }
-
-    /// Returns the lease that a lock gets. The writer's settings decide, because a mirror can have other limits.
-    pub(crate) async fn granted_lease(&self, requested: Duration) -> Result<Duration, ClientError> {
-        let mut stream = Box::pin(self.client.bucket_stream(&self.name)).await?;
-        if !stream.written_in.is_empty() {
-            let writer = self.client.of_cluster(&stream.written_in)?;
-            stream = Box::pin(writer.bucket_stream(&self.name)).await?;
-        }
-        // A handle with a TTL also applies it to the lock's value.
-        let lease = format::granted_lease(requested, &stream.spec.unwrap_or_default());
-        Ok(self.ttl.map_or(lease, |ttl| lease.min(ttl)))
     }
 
     /// Returns the current value of a key, or `None` if it has no value.
@@ -263,9 +250,7 @@ impl Bucket {
         match created.await {
             Ok(response) => Ok(response.revision),
             // Unlike the service, this library accepts a TTL in a bucket without expiry markers.
-            Err(error) if error.may_be_unknown_method() || error.reason == "HEADER_NOT_ALLOWED" => {
-                self.create_by_publishing(key, request.value).await
-            }
+            Err(error) if error.reason == "HEADER_NOT_ALLOWED" => self.create_by_publishing(key, request.value).await,
             Err(error) => Err(error),
         }
     }
@@ -333,9 +318,7 @@ impl Bucket {
         let message = message.with_message_id(id.as_str());
         let written = match revision {
             // Boxed because this future is large and would otherwise be copied with every put.
-            Some(revision) => Box::pin(self.write_at(message, id, revision))
-                .await
-                .map(|(revision, _)| revision),
+            Some(revision) => Box::pin(self.write_at(message, id, revision)).await,
             None => {
                 let bytes = message.subject.len() + message.payload.len();
                 let (client, stream) = (self.client.clone(), self.stream.clone());
@@ -346,28 +329,12 @@ impl Bucket {
         written.map_err(|error| about_key(&self.name, key, error))
     }
 
-    /// Like [`update`](Self::update) for a valid key, but also returns the bucket's epoch, unless the ack was lost.
-    pub(crate) async fn update_with_epoch(
-        &self,
-        key: &str,
-        value: Bytes,
-        revision: u64,
-    ) -> Result<(u64, Option<u64>), ClientError> {
-        let id = format!("{:032x}", rand::random::<u128>());
-        let message = self.value_message(key, value).with_message_id(id.as_str());
-        let written = Box::pin(self.write_at(message, id, revision)).await;
-        written.map_err(|error| about_key(&self.name, key, error))
-    }
-
-    /// Writes a message with the given ID if its key is at `revision`. Returns the new revision and the ack's epoch.
-    async fn write_at(&self, message: Message, id: String, revision: u64) -> Result<(u64, Option<u64>), ClientError> {
+    /// Writes a message with the given ID if its key is at `revision`. Returns the new revision.
+    async fn write_at(&self, message: Message, id: String, revision: u64) -> Result<u64, ClientError> {
         let subject = message.subject.clone();
         let expect = Expect::subject_last_sequence(subject.as_str(), revision);
         let error = match self.client.publish(&self.stream, vec![message], Some(expect)).await {
-            Ok(acks) => {
-                let ack = acks.first().filter(|ack| ack.sequence.is_some());
-                return Ok((revision_of(ack), ack.map(|ack| ack.epoch)));
-            }
+            Ok(acks) => return Ok(revision_of(acks.first())),
             Err(error) => error,
         };
         if error.retry != RetryClass::MayHaveHappened {
@@ -375,7 +342,7 @@ impl Bucket {
         }
         // The outcome is unknown. If the key's last message has this ID, the write succeeded.
         match self.client.get_last_by_subject(&self.stream, &subject).await {
-            Ok(last) if last.message_id.as_ref() == Some(&id) => Ok((last.sequence, None)),
+            Ok(last) if last.message_id.as_ref() == Some(&id) => Ok(last.sequence),
             Ok(_) | Err(_) => Err(error),
         }
     }

@@ -1,12 +1,28 @@
 //! The Rust client for Mainstem.
 //!
-//! New programs use the module [`current`]. Start with [`current::Client`].
+//! Start with [`Client`], which manages streams and opens a [`Publisher`], [`Reader`], [`Consumer`] or key-value
+//! [`Bucket`].
 //!
-//! The crate root has the API of release 0.2.0, which does not change. Programs can construct and match its types
-//! exhaustively, so they cannot carry later settings or error details. Each of its handles converts to and from the
-//! handle of the same name in [`current`] with `From`, so a program can migrate one call at a time.
+//! ```no_run
+//! use mainstem_client::{Client, ClientError, Message, Start, StreamConfig};
 //!
-//! Items hidden from this documentation are shared with the server and may change in any version.
+//! # async fn example() -> Result<(), ClientError> {
+//! let client = Client::connect("127.0.0.1:7411").await?;
+//! client.create_stream(StreamConfig::new("orders").build()).await?;
+//!
+//! let publisher = client.publisher("orders").open().await?;
+//! publisher.publish(&Message::new("orders.eu", "hello")).await?.await?;
+//!
+//! let mut reader = client.reader("orders").from(Start::Beginning).stop_at_tail().open().await?;
+//! while let Some(message) = reader.next().await? {
+//!     println!("{} {}", message.sequence, message.subject);
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Types can gain fields and variants in a later release. Create protocol messages with [`message!`], and give each
+//! `match` a wildcard arm. Items hidden from this documentation are shared with the server and may change in any version.
 
 // A match on a protocol enum needs a wildcard arm, which is unreachable if another crate enables the protocol's feature
 // `unstable-exhaustive-types`.
@@ -23,7 +39,6 @@ mod config;
 mod connection;
 mod consumer;
 mod counter;
-pub mod current;
 mod error;
 mod error_details;
 mod get;
@@ -37,18 +52,48 @@ mod quarantine;
 mod reader;
 mod recovery;
 mod region;
-mod released;
 mod settings;
 mod test_server;
 #[cfg(test)]
 mod testing;
 
-// This imports both the module and the macro.
-use mainstem_protocol::message;
-#[doc(hidden)]
-pub use mainstem_protocol::{backoff, model, retry, wire};
+pub use mainstem_protocol::kv::{BucketSettings, Entry};
+pub use mainstem_protocol::message;
+/// The generated protocol messages, which administrative calls take and return.
+pub use mainstem_protocol::v1 as proto;
 
-pub use released::*;
+pub use crate::admin::Purge;
+pub use crate::atomic::Expectations;
+pub use crate::backup::ShardExport;
+pub use crate::client::Client;
+pub use crate::cluster::{ClusterEvents, Target};
+pub use crate::config::{ClientConfig, DEFAULT_ADDRESS, TlsConfig};
+pub use crate::consumer::{Consumer, ConsumerBuilder, Delivered, Output, Pulled};
+pub use crate::error::{ClientError, RetryClass, reason};
+pub use crate::error_details::{ErrorDetails, TlsMismatch};
+pub use crate::kv::{Bucket, EntryDetails, Watch, WatchEvent, WatchFrom};
+pub use crate::lock::Lock;
+pub use crate::message::{Expect, Message, StoredMessage};
+pub use crate::model::Codec;
+pub use crate::model::access::{ApiKey, KeyError};
+pub use crate::model::batch::{RecordFields, RecordView};
+pub use crate::model::limits::{DUPLICATE_WINDOW_DEFAULT_US, REPLICAS_MAX, SHARDS_MAX};
+pub use crate::model::rollup::Rollup;
+pub use crate::publisher::{BatchReceipt, BatchReport, PendingAck, PubAck, Publisher, PublisherBuilder, WaitReport};
+pub use crate::reader::{Fetched, MessageBatch, Messages, ReadEvent, Reader, ReaderBuilder, Start};
+pub use crate::settings::{
+    AckMode, ConsumerConfig, Discard, PartitionBy, Replay, Retention, Sharing, Source, StreamConfig,
+};
+pub use crate::test_server::TestServer;
+
+#[doc(hidden)]
+pub use mainstem_protocol::{backoff, kv::BucketName, model, model::instruction::EXPIRE_DELETE_MARKERS, retry, wire};
+
+/// Another path to the items of the crate root.
+#[doc(hidden)]
+pub mod current {
+    pub use crate::*;
+}
 
 /// Compiles the examples in the README as doc tests.
 #[cfg(doctest)]

@@ -3,7 +3,7 @@
 use super::admin::{request_id, required};
 use super::connection::{Channel, Idempotency};
 use super::error::ClientError;
-use crate::current::Client;
+use crate::Client;
 use crate::message;
 use crate::wire::v1;
 use crate::wire::v1::gateway_service_client::GatewayServiceClient;
@@ -17,7 +17,7 @@ impl Client {
     /// calls.
     ///
     /// ```no_run
-    /// # use mainstem_client::current::{Client, ClientError, Message};
+    /// # use mainstem_client::{Client, ClientError, Message};
     /// # async fn example(client: Client) -> Result<(), ClientError> {
     /// let us = client.of_cluster("us")?;
     /// us.publisher("orders").open().await?.publish(&Message::new("orders.new", "hello")).await?.await?;

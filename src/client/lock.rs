@@ -1,7 +1,5 @@
 //! Distributed locks with leases, stored as keys in a bucket.
 
-mod by_key;
-
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -15,8 +13,8 @@ use crate::message;
 use crate::model::micros;
 use crate::wire::v1;
 
-/// Number of times per lease period that a failed renewal is retried, or that an older server is polled.
-const POLLS_PER_LEASE: u32 = 20;
+/// Number of times per lease period that a failed renewal is retried.
+const RETRIES_PER_LEASE: u32 = 20;
 /// Maximum wait of one call. It is short, because it counts towards the time for retries.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 /// Number of renewals per lease period.
@@ -90,9 +88,7 @@ impl Bucket {
                     let renewed = Instant::now().min(sent + Duration::from_micros(lock.waited_us));
                     // After a slow response, too little of the lease remains. The repeated request restarts it.
                     if renewed.elapsed() < lease / 2 {
-                        let holder = u128::from_str_radix(&lock.lock_id, 16);
-                        let holder = holder.map_err(|_| ClientError::bad_response("the lock's ID is invalid"))?;
-                        return Ok(Some(self.hold((name, holder, 0), lock.fencing_token, lease, renewed)));
+                        return Ok(Some(self.hold(name, lock, renewed)));
                     }
                 }
                 Err(error) if matches!(&*error.reason, "LOCK_HELD" | "KEY_CONTENDED") => {
@@ -100,22 +96,19 @@ impl Bucket {
                         return Ok(None);
                     }
                 }
-                Err(error) if error.may_be_unknown_method() => {
-                    return Box::pin(self.acquire_by_key(name, self.granted_lease(lease).await?, until)).await;
-                }
                 Err(error) => return Err(error),
             }
         }
     }
 
-    fn hold(&self, (name, holder, revision): (&str, u128, u64), token: u64, lease: Duration, renewed: Instant) -> Lock {
+    fn hold(&self, name: &str, lock: v1::AcquireLockResponse, renewed: Instant) -> Lock {
+        let (token, lease) = (lock.fencing_token, Duration::from_micros(lock.lease_us));
         let (lose, state) = watch::channel(LeaseState::Held);
         let (release, released) = oneshot::channel();
         let held = LeaseKeeper {
             bucket: self.clone(),
             name: name.to_owned(),
-            holder,
-            revision,
+            lock_id: lock.lock_id,
             lease,
             renewed,
         };
@@ -132,9 +125,7 @@ impl Bucket {
 struct LeaseKeeper {
     bucket: Bucket,
     name: String,
-    holder: u128,
-    /// The last revision that this client has written itself, or 0.
-    revision: u64,
+    lock_id: String,
     lease: Duration,
     /// When the last successful renewal was started. No other client can acquire the lock until one lease period later.
     renewed: Instant,
@@ -164,7 +155,7 @@ impl LeaseKeeper {
                 Ok(Ok(true)) => (self.renewed, next) = (started, started + self.lease / RENEWALS_PER_LEASE),
                 // Retry, because a leader election may finish in time.
                 Ok(Err(error)) if started < deadline && !error.is_access_denied() => {
-                    next = started + self.lease / POLLS_PER_LEASE;
+                    next = started + self.lease / RETRIES_PER_LEASE;
                 }
                 Ok(Err(error)) => break Some(error),
                 Ok(Ok(false)) | Err(_) => break None,
@@ -179,7 +170,7 @@ impl LeaseKeeper {
             namespace: self.bucket.client.namespace(),
             bucket: self.bucket.name.clone(),
             key: self.name.clone(),
-            lock_id: format!("{:032x}", self.holder),
+            lock_id: self.lock_id.clone(),
         });
         let renewed = self.bucket.call(|mut service| {
             let request = self.bucket.client.request(request.clone());
@@ -191,17 +182,16 @@ impl LeaseKeeper {
                 Ok(true)
             }
             Err(error) if error.reason == "LOCK_LOST" => Ok(false),
-            Err(error) if error.may_be_unknown_method() => self.renew_by_key().await,
             Err(error) => Err(error),
         }
     }
 
-    async fn release(&mut self) -> Result<(), ClientError> {
+    async fn release(&self) -> Result<(), ClientError> {
         let request = message!(v1::ReleaseLockRequest {
             namespace: self.bucket.client.namespace(),
             bucket: self.bucket.name.clone(),
             key: self.name.clone(),
-            lock_id: format!("{:032x}", self.holder),
+            lock_id: self.lock_id.clone(),
         });
         let attempts = AtomicU32::new(0);
         let released = self.bucket.call(|mut service| {
@@ -216,11 +206,6 @@ impl LeaseKeeper {
                 let message = format!("the lock {:?} was lost before it was released", self.name);
                 let error = ClientError::local(Code::FailedPrecondition, reason::EXPECTATION_FAILED, message);
                 Err(error.with_retry(RetryClass::CannotWork))
-            }
-            Err(error) if error.may_be_unknown_method() => {
-                // The renewal finds the current revision.
-                self.renew_by_key().await?;
-                self.bucket.delete(&self.name, Some(self.revision)).await
             }
             Err(error) => Err(error),
         }

@@ -3,7 +3,7 @@
 use super::config::GRPC_MESSAGE_BYTES_MAX;
 use super::connection::Idempotency;
 use super::error::ClientError;
-use crate::current::Client;
+use crate::Client;
 use crate::wire::v1;
 use crate::wire::v1::recovery_service_client::RecoveryServiceClient;
 

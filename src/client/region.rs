@@ -3,7 +3,7 @@
 use super::admin::{request_id, required};
 use super::connection::{Channel, Idempotency};
 use super::error::ClientError;
-use crate::current::Client;
+use crate::Client;
 use crate::message;
 use crate::wire::v1;
 use crate::wire::v1::link_policy_service_client::LinkPolicyServiceClient;

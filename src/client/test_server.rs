@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fs, io};
 
-use crate::current::{Client, ClientConfig, ClientError};
+use crate::{Client, ClientConfig, ClientError};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-/// let server = mainstem_client::current::TestServer::start()?;
+/// let server = mainstem_client::TestServer::start()?;
 /// server.client()?.create_bucket("settings", Default::default()).await?;
 /// # Ok(())
 /// # }

@@ -2,8 +2,6 @@
 //!
 //! It serves one in-memory stream over a real gRPC connection, and injects faults on request.
 
-mod mock_key;
-
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -25,8 +23,6 @@ use crate::wire::v1::read_service_server::{ReadService, ReadServiceServer};
 use crate::wire::v1::server_service_server::{ServerService, ServerServiceServer};
 use crate::wire::v1::{publish_session_request as pub_in, publish_session_response as pub_out};
 use crate::wire::v1::{read_session_request as read_in, read_session_response as read_out};
-
-pub(crate) use mock_key::{KeyFault, MockKey};
 
 type Frames<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -69,9 +65,6 @@ pub(crate) struct State {
     pub(crate) faults: VecDeque<Fault>,
     /// If set, new publish sessions are rejected with this status.
     pub(crate) reject_open: Option<(Code, &'static str)>,
-    /// Whether a fenced producer is rejected when it opens a session. Version 1 servers do not report fencing at that
-    /// point.
-    pub(crate) fences_at_open: bool,
     pub(crate) sessions: u64,
     pub(crate) info_requests: u64,
     /// Batches received.
@@ -94,7 +87,6 @@ pub(crate) struct State {
     pub(crate) rejected_subject: Option<&'static str>,
     /// Remaining capacity, in messages.
     pub(crate) capacity: Option<u32>,
-    pub(crate) key: MockKey,
 }
 
 #[derive(Debug, Clone)]
@@ -149,8 +141,8 @@ impl MockServer {
         MockServer { address, state, task }
     }
 
-    pub(crate) fn client(&self) -> crate::current::Client {
-        crate::current::Client::new(super::ClientConfig::new([self.address.to_string()])).expect("a good address")
+    pub(crate) fn client(&self) -> crate::Client {
+        crate::Client::new(super::ClientConfig::new([self.address.to_string()])).expect("a good address")
     }
 
     /// Subject and payload of every message stored, per shard, in order.
@@ -337,16 +329,8 @@ impl State {
 
 #[tonic::async_trait]
 impl PublishService for Service {
-    async fn publish(&self, request: Request<v1::PublishRequest>) -> Result<Response<v1::PublishResponse>, Status> {
-        let (response, late) = {
-            let key = &mut self.state.lock().key;
-            (
-                key.publish(request.into_inner()),
-                std::mem::take(&mut key.response_delay),
-            )
-        };
-        tokio::time::sleep(late).await;
-        response.map(Response::new)
+    async fn publish(&self, _: Request<v1::PublishRequest>) -> Result<Response<v1::PublishResponse>, Status> {
+        Err(Status::unimplemented("not supported by the mock server"))
     }
 
     type PublishSessionStream = Frames<v1::PublishSessionResponse>;
@@ -370,8 +354,7 @@ impl PublishService for Service {
                 open.producer_id.unwrap_or(state.next_producer),
                 open.producer_epoch.unwrap_or(1),
             );
-            let is_fenced = state.is_fenced(producer);
-            if is_fenced && state.fences_at_open {
+            if state.is_fenced(producer) {
                 let details = HashMap::from([("retry".to_owned(), "cannot_work".to_owned())]);
                 let details = ErrorDetails::with_error_info("PRODUCER_FENCED", "mainstem.dev", details);
                 let code = Code::FailedPrecondition;
@@ -379,7 +362,6 @@ impl PublishService for Service {
             }
             let map = ShardMap::even(self.shards).expect("a good number");
             let last = (0..self.shards)
-                .filter(|_| !is_fenced)
                 .filter_map(|s| state.producers.get(&(producer.0, producer.1, s)).map(|p| (s, p.last)))
                 .collect();
             let opened = v1::PublishOpened {
@@ -475,10 +457,9 @@ impl ServerService for Service {
 #[tonic::async_trait]
 impl ReadService for Service {
     async fn get(&self, _: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        self.state.lock().key.get().map(Response::new)
+        Err(Status::unimplemented("not supported by the mock server"))
     }
 
-    /// Behaves like an older server without `GetMany`.
     async fn get_many(&self, _: Request<v1::GetManyRequest>) -> Result<Response<v1::GetManyResponse>, Status> {
         Err(Status::unimplemented("not supported by the mock server"))
     }

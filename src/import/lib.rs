@@ -6,12 +6,13 @@ mod origins;
 mod restore_key;
 mod settings;
 mod source;
+mod tls;
 mod transfer;
 
 use std::io;
 use std::path::PathBuf;
 
-use mainstem_client::current::{Client, ClientError};
+use mainstem_client::{Client, ClientError};
 
 pub use settings::DROPPABLE_SETTINGS;
 pub use source::{Source, SourceOptions};

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use data_encoding::HEXLOWER;
-use mainstem_client::current::proto::StreamSpec;
+use mainstem_client::proto::StreamSpec;
 use prost::Message as _;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};

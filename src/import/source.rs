@@ -7,7 +7,8 @@ use async_nats::{ConnectOptions, ServerAddr};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mainstem_client::current::proto::NatsMessage;
+use mainstem_client::proto::NatsMessage;
+use mainstem_protocol::text;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -74,10 +75,7 @@ impl Source {
     /// Connects to `url`, which can have `USER:PASSWORD@` or `TOKEN@` before the host.
     pub async fn connect(url: &str, files: &SourceOptions) -> Result<Self, Error> {
         let address: ServerAddr = url.parse().map_err(Error::InvalidUrl)?;
-        let read = |path: &PathBuf| {
-            let text = std::fs::read_to_string(path).map_err(|error| Error::File(path.clone(), error));
-            text.map(|text| text.trim_start_matches('\u{feff}').to_owned())
-        };
+        let read = |path: &PathBuf| text::read(path).map_err(|error| Error::File(path.clone(), error));
         let unescape = |text| {
             percent_encoding::percent_decode_str(text)
                 .decode_utf8_lossy()
@@ -94,11 +92,10 @@ impl Source {
         if let Some(path) = &files.nkey {
             options = options.nkey(read(path)?.trim().to_owned());
         }
-        if let Some(path) = &files.ca {
-            options = options.add_root_certificates(path.clone()).require_tls(true);
-        }
-        if let Some((certificate, key)) = files.identity.clone() {
-            options = options.add_client_certificate(certificate, key).require_tls(true);
+        if files.ca.is_some() || files.identity.is_some() {
+            let config = crate::tls::config(files.ca.as_deref(), files.identity.as_ref());
+            let config = config.map_err(|(path, error)| Error::File(path, error))?;
+            options = options.tls_client_config(config).require_tls(true);
         }
         Ok(Self(
             options

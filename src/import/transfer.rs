@@ -4,10 +4,10 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use mainstem_client::current::Client;
-use mainstem_client::current::proto::import_nats_request::Content;
-use mainstem_client::current::proto::{
-    BeginRestoreRequest, NatsConsumers, NatsRange, RestoredShard, Stream, StreamSpec,
+use mainstem_client::Client;
+use mainstem_client::proto::import_nats_request::Content;
+use mainstem_client::proto::{
+    BeginRestoreRequest, NatsConsumers, NatsDryRun, NatsRange, RestoredShard, Stream, StreamSpec,
 };
 use prost::Message as _;
 use serde_json::{Value, json};
@@ -41,6 +41,8 @@ pub(super) struct Transfer<'a> {
     restore_key: String,
     target: Stream,
     tail: u64,
+    /// Replaces `target` in a dry run.
+    dry_run: Option<NatsDryRun>,
     /// The errors of a dry run.
     problems: Vec<String>,
     reported: Instant,
@@ -70,6 +72,7 @@ impl<'a> Transfer<'a> {
             restore_key: String::new(),
             target: Stream::default(),
             tail: 1,
+            dry_run: None,
             problems: Vec::new(),
             reported: Instant::now(),
             on_progress,
@@ -131,6 +134,7 @@ impl<'a> Transfer<'a> {
             spec: Some(spec),
             restore_key: self.restore_key.clone(),
             keep_settings: true,
+            original: None,
         };
         let begun = self.client.begin_restore(request).await?;
         self.tail = begun.tails.first().copied().unwrap_or(1);
@@ -174,9 +178,12 @@ impl<'a> Transfer<'a> {
 
     /// Sends everything that an import would send, for the cluster to check.
     async fn check(&mut self, spec: StreamSpec, mut infos: Vec<String>, state: StreamState) -> Result<Outcome, Error> {
-        let run =
-            json!({ "config": self.config.to_string(), "replicas": spec.replicas, "restore_key": self.restore_key });
-        (self.target.stream_id, self.target.spec) = (format!("dry-run:{run}"), Some(spec));
+        let run = NatsDryRun {
+            config: self.config.to_string(),
+            replicas: spec.replicas,
+            restore_key: self.restore_key.clone(),
+        };
+        self.dry_run = Some(run.clone());
         if self.config["retention"] == "interest" && state.messages > 0 && infos.is_empty() {
             self.problems
                 .push("it has interest retention and messages, but no consumer to import".to_owned());
@@ -186,14 +193,10 @@ impl<'a> Transfer<'a> {
         }
         let checked = self
             .client
-            .import_nats(&self.target, Content::Consumers(NatsConsumers { infos }))
+            .check_nats_import(self.name, run, Content::Consumers(NatsConsumers { infos }))
             .await;
-        if checked.as_ref().is_err_and(|error| error.reason == "STREAM_NOT_FOUND") {
-            (self.on_warning)("the cluster runs an earlier release, so only the settings were checked".to_owned());
-        } else {
-            self.problems.extend(checked.err().map(|error| error.to_string()));
-            self.copy(state.first_seq.max(1)..state.last_seq + 1).await?;
-        }
+        self.problems.extend(checked.err().map(|error| error.to_string()));
+        self.copy(state.first_seq.max(1)..state.last_seq + 1).await?;
         let positions = origins::current(self.source, &self.config).await?;
         let online = origins::confirm(self.source, self.name, &positions, u64::MAX).await;
         self.problems.extend(online.err().map(|error| error.to_string()));
@@ -206,12 +209,13 @@ impl<'a> Transfer<'a> {
     }
 
     async fn store(&mut self, content: Content) -> Result<(), Error> {
-        match self.client.import_nats(&self.target, content).await {
-            Ok(stored) => self.tail = stored.tail,
-            Err(error) if self.options.dry_run && error.reason == "BAD_REQUEST" => {
-                self.problems.push(error.to_string())
-            }
-            Err(error) => return Err(error.into()),
+        let Some(run) = self.dry_run.clone() else {
+            self.tail = self.client.import_nats(&self.target, content).await?.tail;
+            return Ok(());
+        };
+        match self.client.check_nats_import(self.name, run, content).await {
+            Err(error) if error.reason == "BAD_REQUEST" => self.problems.push(error.to_string()),
+            checked => checked?,
         }
         if self.problems.len() >= PROBLEMS_MAX {
             self.problems.push("the remaining messages were not checked".to_owned());

@@ -6,45 +6,52 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | [`node`] | Configuration, startup and shutdown |
-//! | [`frontend`], [`gateway`] | The gRPC and HTTP APIs; links to other clusters |
-//! | [`kafka`] | The Kafka listener |
-//! | [`nats`] | The NATS and JetStream listener |
-//! | [`service`] | Client operations, independent of the protocol |
-//! | [`broker`] | Data plane: routing, publishing, reading and consumers |
-//! | [`bus`] | Core NATS messages, which are not stored |
-//! | [`control`] | Control plane: membership, placement and reconciliation |
-//! | [`raft`] | Raft groups; the only user of openraft |
-//! | [`storage`] | The log and the state on disk; the only user of RocksDB |
-//! | [`machine`] | Deterministic state machines |
-//! | [`wire`] | Generated protocol messages, and validation of specs |
-//! | [`model`] | Ids, subjects, limits and the batch format |
-//! | [`base`] | Tasks, budgets, the clock, error reasons and metric names |
+//! | `node` | Configuration, startup and shutdown |
+//! | `frontend`, `gateway` | The gRPC and HTTP APIs; links to other clusters |
+//! | `kafka` | The Kafka listener |
+//! | `nats` | The NATS and JetStream listener |
+//! | `service` | Client operations, independent of the protocol |
+//! | `broker` | Data plane: routing, publishing, reading and consumers |
+//! | `bus` | Core NATS messages, which are not stored |
+//! | `control` | Control plane: membership, placement and reconciliation |
+//! | `raft` | Raft groups; the only user of openraft |
+//! | `storage` | The log and the state on disk; the only user of RocksDB |
+//! | `machine` | Deterministic state machines |
+//! | `wire` | Generated protocol messages, and validation of specs |
+//! | `model` | Ids, subjects, limits and the batch format |
+//! | `base` | Tasks, budgets, the clock, error reasons and metric names |
 //!
-//! The command line, [`cli`], depends only on the Rust client, [`client`].
+//! The command line, `cli`, depends only on the Rust client, [`client`].
 //!
-//! [`client`], [`protocol`], [`model`] and [`wire::v1`] are for applications. The other items can change in any release.
+//! Only [`client`] and [`protocol`] are for applications. The other items are hidden, and can change in any release.
 
+#[doc(hidden)]
 pub use mainstem_broker as broker;
+#[doc(hidden)]
 pub use mainstem_bus as bus;
+#[doc(hidden)]
 pub use mainstem_cli as cli;
 pub use mainstem_client as client;
+#[doc(hidden)]
 pub use mainstem_control as control;
-pub use mainstem_core::{base, machine};
+#[doc(hidden)]
+pub use mainstem_core::{base, machine, wire};
+#[doc(hidden)]
 pub use mainstem_frontend as frontend;
+#[doc(hidden)]
 pub use mainstem_gateway as gateway;
+#[doc(hidden)]
 pub use mainstem_kafka as kafka;
+#[doc(hidden)]
 pub use mainstem_nats as nats;
+#[doc(hidden)]
 pub use mainstem_node as node;
 pub use mainstem_protocol as protocol;
+#[doc(hidden)]
 pub use mainstem_protocol::model;
+#[doc(hidden)]
 pub use mainstem_raft as raft;
+#[doc(hidden)]
 pub use mainstem_service as service;
+#[doc(hidden)]
 pub use mainstem_storage as storage;
-
-/// Generated protocol messages, and validation of specs.
-pub mod wire {
-    /// The public protocol of release 0.2.0. The layers use [`protocol::v1`](crate::protocol::v1).
-    pub use mainstem_client::proto as v1;
-    pub use mainstem_core::wire::*;
-}

@@ -26,6 +26,8 @@ pub enum StoreError {
     TimedOut,
     #[error("the store's response is invalid; check the endpoint and the region")]
     InvalidResponse,
+    #[error("the bucket is in another region; name it in the location, as in s3://BUCKET@REGION/PREFIX")]
+    WrongRegion,
     #[error("the key is invalid")]
     InvalidKey,
 }
@@ -38,7 +40,7 @@ impl StoreError {
             // S3 reports a stalled upload with status 400.
             Self::Status { status, .. } => matches!(status, 408 | 429 | 500..) || self.has_code("RequestTimeout"),
             Self::Connection(_) | Self::TimedOut => true,
-            Self::InvalidResponse | Self::InvalidKey => false,
+            Self::InvalidResponse | Self::WrongRegion | Self::InvalidKey => false,
         }
     }
 
@@ -59,7 +61,16 @@ impl From<object_store::Error> for StoreError {
             return Self::Connection(causes().last().map(ToString::to_string).unwrap_or_default());
         }
         // The library's type for a response is private.
-        parse_response(&error.to_string()).unwrap_or(Self::InvalidResponse)
+        let text = error.to_string();
+        match parse_response(&text) {
+            // The request was signed for another region.
+            Some(error) if error.has_code("AuthorizationHeaderMalformed") && text.contains("<Region>") => {
+                Self::WrongRegion
+            }
+            Some(error) => error,
+            None if text.contains("redirect without LOCATION") => Self::WrongRegion,
+            None => Self::InvalidResponse,
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use object_store::ClientConfigKey;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 
-use super::SetupError;
+use super::{Bucket, SetupError};
 
 /// Timeout of one request. The library's default of 30 s is too short for several full objects on a slow link.
 const REQUEST_TIMEOUT: &str = "5m";
@@ -15,8 +15,9 @@ pub fn if_found<T>(result: object_store::Result<T>) -> object_store::Result<Opti
     }
 }
 
-/// Reads the settings from the environment. The library panics on values that are invalid in a URL or a header.
-pub fn builder(bucket: &str) -> Result<AmazonS3Builder, SetupError> {
+/// Takes the settings that the bucket does not name from the environment. The library panics on values that are invalid in a
+/// URL or a header.
+pub fn builder(bucket: &Bucket) -> Result<AmazonS3Builder, SetupError> {
     let is_unset = |name| std::env::var(name).unwrap_or_default().is_empty();
     let consists_of = |text: &str, others: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c));
     let invalid = |name, problem| Err(SetupError::InvalidSetting { name, problem });
@@ -24,8 +25,17 @@ pub fn builder(bucket: &str) -> Result<AmazonS3Builder, SetupError> {
     mainstem_tls::provider();
     // Some stores do not support bulk deletes.
     let mut builder = AmazonS3Builder::from_env()
-        .with_bucket_name(bucket)
+        .with_bucket_name(&bucket.name)
         .with_disable_bulk_delete(true);
+    if let Some(region) = &bucket.region {
+        builder = builder.with_region(region);
+    }
+    if let Some(endpoint) = &bucket.endpoint {
+        builder = builder
+            .with_endpoint(endpoint)
+            .with_config(AmazonS3ConfigKey::S3Endpoint, endpoint)
+            .with_virtual_hosted_style_request(false);
+    }
     if is_unset("AWS_TIMEOUT") {
         builder = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST_TIMEOUT);
     }
@@ -42,7 +52,10 @@ pub fn builder(bucket: &str) -> Result<AmazonS3Builder, SetupError> {
         }
     }
     let region = builder.get_config_value(&AmazonS3ConfigKey::Region).unwrap_or_default();
-    for (name, value) in [("AWS_REGION", region.as_str()), ("the bucket name", bucket)] {
+    for (name, value) in [
+        ("AWS_REGION", region.as_str()),
+        ("the bucket name", bucket.name.as_str()),
+    ] {
         if !consists_of(value, "-_.:") {
             return invalid(name, "contains an invalid character");
         }

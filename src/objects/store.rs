@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::TryStreamExt as _;
 use object_store::aws::AmazonS3;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
@@ -36,6 +36,8 @@ const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of threads that a hung file system can block.
 const THREADS_MAX: usize = 32;
+/// A listing that starts with this many ascending keys is known to be sorted. Not every kind of bucket sorts its listings.
+const SORTED_KEYS_MIN: usize = 1_000;
 
 /// The retry policy for transient errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -255,7 +257,7 @@ impl Store {
     }
 
     /// Lists the first `max` objects below `prefix` whose keys sort after `after`, in order. Includes the temporary files of a
-    /// directory.
+    /// directory. Other tools can add objects, including empty ones for subfolders, so ignore the keys that you do not know.
     pub async fn list(&self, prefix: &str, after: &str, max: usize) -> Result<Vec<Entry>, StoreError> {
         let attempt = |prefix: Path| async move {
             match &self.backend {
@@ -270,13 +272,7 @@ impl Store {
                     };
                     files.run(&prefix, list).await
                 }
-                Backend::S3(objects) => {
-                    let listing = match after {
-                        "" => objects.list(Some(&prefix)),
-                        after => objects.list_with_offset(Some(&prefix), &after.into()),
-                    };
-                    Ok(listing.take(max).map_ok(Entry::of).try_collect().await?)
-                }
+                Backend::S3(objects) => Ok(list_s3(objects, &prefix, after, max).await?),
             }
         };
         self.request("list", prefix, LONG_TIMEOUT, attempt).await
@@ -314,6 +310,33 @@ fn read_file(path: &FilePath, range: Range<u64>) -> io::Result<Bytes> {
     file.seek(io::SeekFrom::Start(range.start))?;
     file.take(length).read_to_end(&mut bytes)?;
     Ok(bytes.into())
+}
+
+async fn list_s3(
+    objects: &PrefixStore<AmazonS3>,
+    prefix: &Path,
+    after: &str,
+    max: usize,
+) -> object_store::Result<Vec<Entry>> {
+    let mut listing = match after {
+        "" => objects.list(Some(prefix)),
+        after => objects.list_with_offset(Some(prefix), &after.into()),
+    };
+    let (mut entries, mut is_sorted) = (Vec::<Entry>::new(), true);
+    while !(is_sorted && entries.len() >= max.max(SORTED_KEYS_MIN))
+        && let Some(object) = listing.try_next().await?
+    {
+        // The library removes the slash from the object `PREFIX/`, which some tools store for a folder.
+        if object.location == *prefix || object.location.as_ref() <= after {
+            continue;
+        }
+        let entry = Entry::of(object);
+        is_sorted &= entries.last().is_none_or(|last| last.key <= entry.key);
+        entries.push(entry);
+    }
+    entries.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+    entries.truncate(max);
+    Ok(entries)
 }
 
 async fn read_s3(

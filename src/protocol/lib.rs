@@ -18,6 +18,8 @@ pub mod model;
 #[doc(hidden)]
 pub mod retry;
 #[doc(hidden)]
+pub mod text;
+#[doc(hidden)]
 pub mod wire;
 
 #[doc(inline)]

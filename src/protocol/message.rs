@@ -95,7 +95,7 @@ impl Message {
     }
 
     /// Like [`with_interval`](Self::with_interval), but the intervals are counted from `start`, as for "daily at 09:00 UTC". If `start`
-    /// has passed, the first delivery is at the next whole interval after it. Requires cluster version 3.
+    /// has passed, the first delivery is at the next whole interval after it.
     pub fn with_interval_from(self, every: Duration, start: SystemTime) -> Self {
         self.with_schedule(When::EveryFrom {
             interval_us: micros(every),

@@ -121,7 +121,7 @@ fn request(stream: &v1::Stream, name: &str, key: &str) -> v1::BeginRestoreReques
             ..stream.spec.clone().unwrap()
         }),
         restore_key: key.into(),
-        keep_settings: false,
+        ..Default::default()
     }
 }
 

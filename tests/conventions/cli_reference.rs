@@ -82,6 +82,7 @@ fn invalid_arguments_exit_with_2() {
         "sub x --raw --jsonl",
         "bench pub --size 3",
         "bench pub --count 0",
+        "bench pub --subjects 4000000000",
         "context add ../x --server a:1",
         "info --server nowhere",
         "nonsense",

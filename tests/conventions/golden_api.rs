@@ -1,11 +1,6 @@
-//! Checks that the public protocol stays backward compatible with older clients.
-//!
-//! `tests/support/golden/mainstem.v1.bin` is the last accepted protocol, as an encoded `FileDescriptorSet` without comments.
-//! Additions pass. `UPDATE=1 cargo test --workspace --test conventions golden_api` rewrites the file, so that the additions
-//! are protected too. The files with a commit in their names are the protocols of releases, and never change.
+//! Checks that the public protocol stays compatible with the clients of the latest release.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use prost::Message;
 use prost_types::field_descriptor_proto::Label;
@@ -14,13 +9,22 @@ use prost_types::{
     ServiceDescriptorProto,
 };
 
+use super::docs_sync::root;
+
 const PACKAGE: &str = "mainstem.v1";
+
+/// The protocol of the latest release, as an encoded `FileDescriptorSet` without comments. `RECORD_RELEASE=1` rewrites
+/// the file.
+const RELEASED: &str = "tests/support/golden/mainstem.v1-e73d651a.bin";
 
 /// The deliberate breaking changes, as [`breaking_changes`] reports them. Each has an upgrade step in the changelog.
 const DELIBERATE: &[&str] = &[
     "mainstem.v1.ConsumerService: rpc Consume is gone",
     "message mainstem.v1.ConsumeRequest is gone",
     "message mainstem.v1.ConsumeResponse is gone",
+    "mainstem.v1.ClusterService: rpc UpdateSettings is gone",
+    "message mainstem.v1.UpdateSettingsRequest is gone",
+    "message mainstem.v1.UpdateSettingsResponse is gone",
     "mainstem.v1.JobResult: field 2 was plain String  error, is optional String  error",
 ];
 
@@ -179,13 +183,6 @@ fn breaking_changes(old: &FileDescriptorSet, new: &FileDescriptorSet) -> Vec<Str
     wrong
 }
 
-/// Lists the breaking changes since `old` that are not deliberate.
-fn accidental_changes(old: &FileDescriptorSet) -> Vec<String> {
-    let mut changes = breaking_changes(old, &current());
-    changes.retain(|change| !DELIBERATE.contains(&change.as_str()));
-    changes
-}
-
 /// Returns this build's protocol, without comments or imports.
 fn current() -> FileDescriptorSet {
     let mut set = FileDescriptorSet::decode(mainstem::wire::DESCRIPTOR_SET).unwrap();
@@ -197,96 +194,26 @@ fn current() -> FileDescriptorSet {
     set
 }
 
-fn golden_file() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/support/golden/mainstem.v1.bin")
-}
-
 #[test]
-fn protocol_is_backward_compatible() {
-    let current = current();
-    if std::env::var_os("UPDATE").is_some() {
-        std::fs::write(golden_file(), current.encode_to_vec()).unwrap();
+fn protocol_is_compatible_with_the_latest_release() {
+    let (current, path) = (current(), root().join(RELEASED));
+    if std::env::var_os("RECORD_RELEASE").is_some() {
+        std::fs::write(&path, current.encode_to_vec()).unwrap();
     }
-    let golden = std::fs::read(golden_file()).unwrap();
-    let golden = FileDescriptorSet::decode(golden.as_slice()).unwrap();
-    let wrong = accidental_changes(&golden);
-    assert!(
-        wrong.is_empty(),
-        "these changes break older clients:\n{}\nGive a new field a new number, and leave the old field unchanged. \
-         If users gain from the change, list it in DELIBERATE.",
-        wrong.join("\n")
-    );
-    if golden != current {
-        println!(
-            "the protocol has additions; protect them with UPDATE=1 cargo test --workspace --test conventions golden_api"
-        );
-    }
-}
-
-#[test]
-fn protocols_of_releases_are_supported() {
-    for commit in ["4385113", "373eedb9", "e73d651a"] {
-        let released = std::fs::read(golden_file().with_file_name(format!("mainstem.v1-{commit}.bin"))).unwrap();
-        let released = FileDescriptorSet::decode(released.as_slice()).unwrap();
-        assert_eq!(accidental_changes(&released), [""; 0], "{commit}");
-    }
-}
-
-#[test]
-fn deliberate_changes_have_been_made() {
-    let released = std::fs::read(golden_file().with_file_name("mainstem.v1-e73d651a.bin")).unwrap();
-    let changes = breaking_changes(&FileDescriptorSet::decode(released.as_slice()).unwrap(), &current());
-    for change in DELIBERATE {
-        assert!(changes.iter().any(|made| made == change), "{change}: {changes:?}");
-    }
-}
-
-/// Rust programs implement the generated server traits, whose methods have no default.
-#[test]
-fn released_services_gain_no_methods() {
-    let released = std::fs::read(golden_file().with_file_name("mainstem.v1-373eedb9.bin")).unwrap();
-    let released = FileDescriptorSet::decode(released.as_slice()).unwrap();
-    let current = Protocol::of(&current());
-    for (name, service) in Protocol::of(&released).services {
-        let is_released = |method: &MethodDescriptorProto| service.method.iter().any(|old| old.name == method.name);
+    let released = FileDescriptorSet::decode(std::fs::read(path).unwrap().as_slice()).unwrap();
+    let mut changes = breaking_changes(&released, &current);
+    for deliberate in DELIBERATE {
         assert!(
-            current.services[&name].method.iter().all(is_released),
-            "a new method breaks implementations of {name}; add it to a new service"
+            changes.iter().any(|made| made == deliberate),
+            "{deliberate}: {changes:?}"
         );
     }
-}
-
-/// Returns the protocol from which the Rust client generates the messages of release 0.2.0.
-fn released_protocol() -> FileDescriptorSet {
-    FileDescriptorSet::decode(&include_bytes!("../../src/client/released/protocol.bin")[..]).unwrap()
-}
-
-/// The client converts released messages to current ones through their encoding.
-#[test]
-fn released_messages_are_a_subset_of_the_protocol() {
-    assert_eq!(accidental_changes(&released_protocol()), [""; 0]);
-}
-
-/// A new field or variant would break the struct literals and matches of released Rust programs.
-#[test]
-fn released_types_do_not_grow() {
-    let released = std::fs::read(golden_file().with_file_name("mainstem.v1-4385113.bin")).unwrap();
-    let released = FileDescriptorSet::decode(released.as_slice()).unwrap();
-    let mut current = released_protocol();
-    current
-        .file
-        .retain(|file| released.file.iter().any(|old| old.name == file.name));
-    for file in &mut current.file {
-        file.service.clear();
-    }
-    // An addition is a removal in the opposite direction.
-    let additions: Vec<_> = breaking_changes(&current, &released)
-        .iter()
-        .map(|change| change.replace("is gone", "is new"))
-        .collect();
+    changes.retain(|change| !DELIBERATE.contains(&change.as_str()));
     assert!(
-        additions.is_empty(),
-        "the released protocol has changed: {additions:#?}"
+        changes.is_empty(),
+        "these changes break the clients of the latest release:\n{}\nGive a new field a new number, and leave the old \
+         field unchanged. If users gain from the change, list it in DELIBERATE.",
+        changes.join("\n")
     );
 }
 

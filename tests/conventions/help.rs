@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output};
 
-use super::released::command_tree;
+use super::documented_names::command_tree;
 
 fn run(args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_mainstem"));
@@ -97,4 +97,19 @@ fn short_help_has_examples_and_the_common_flags() {
     let long = stdout(&["stream", "create", "--help"]);
     assert!(long.contains("Storage:") && long.contains("--compression"), "{long}");
     assert!(!long.contains("--tls-ca") && stdout(&["--help"]).contains("--tls-ca"));
+}
+
+#[test]
+fn second_spellings_work_but_are_not_taught() {
+    for (page, hidden, line) in [
+        ("node", "\n  ls", "node ls --removed"),
+        ("kv", "\n  update", "kv update b k v 1"),
+        ("kv ls", "BUCKET", "kv ls b shop.* --consistency local"),
+        ("stream report", "[NAME]", "stream report orders"),
+    ] {
+        let help = stdout(&Vec::from_iter(page.split(' ').chain(["--help"])));
+        assert!(!help.contains(hidden), "{help}");
+        let words = std::iter::once("mainstem").chain(line.split(' '));
+        command_tree().try_get_matches_from(words).unwrap();
+    }
 }

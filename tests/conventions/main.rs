@@ -3,10 +3,10 @@
 
 mod cli_reference;
 mod docs_sync;
+mod documented_names;
 mod errors_documented;
 mod golden_api;
 mod help;
 mod paths;
-mod released;
 mod tidy;
 mod version_table;

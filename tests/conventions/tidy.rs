@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use mainstem::machine::migrate::MIGRATED_VERSION;
+use mainstem::protocol::feature::Feature;
+
 /// The layers from the bottom up. A module may import only from earlier lines, not from its own line.
 const LAYERS: &[&[&str]] = &[
     &["base"],
@@ -268,7 +271,7 @@ fn every_module_has_its_layer_and_is_listed_in_lib_rs() {
         .chain(["model"])
         .collect();
     assert_eq!(declared, modules());
-    let unlisted: Vec<_> = declared.iter().filter(|m| !lib.contains(&format!("[`{m}`]"))).collect();
+    let unlisted: Vec<_> = declared.iter().filter(|m| !lib.contains(&format!("`{m}`"))).collect();
     assert!(
         unlisted.is_empty(),
         "not in the table of src/mainstem/lib.rs: {unlisted:?}"
@@ -415,6 +418,23 @@ fn feature_levels_are_named() {
     report("literal feature levels (use a `Feature`)", found);
 }
 
+/// A node serves only from `MIGRATED_VERSION` on, so only the state machines have rules for lower versions.
+#[test]
+fn old_cluster_versions_stay_in_the_machines() {
+    let old = Feature::ALL
+        .iter()
+        .filter(|feature| feature.version() <= MIGRATED_VERSION);
+    let mut found = Vec::from_iter(old.map(|feature| format!("Feature::{feature:?}")));
+    for s in sources() {
+        for (number, line) in &s.code {
+            if line.contains("FrozenRule") && !s.path.starts_with("src/core/machine/") {
+                found.push(format!("{}:{number}: {}", s.path, line.trim()));
+            }
+        }
+    }
+    report("rules of old cluster versions outside of `machine`", found);
+}
+
 #[test]
 fn nothing_is_left_unfinished() {
     let mut found = Vec::new();
@@ -462,7 +482,7 @@ fn literal_levels_are_detected() {
         assert!(has_literal_level(line), "{line}");
     }
     for line in [
-        "if Feature::Bundles.is_active(level) && shards > 2 {",
+        "if Feature::Owners.is_active(level) && shards > 2 {",
         "if command.feature_level == 0 {",
         "let active = cluster.cluster_version.max(1);",
         "if self.header.version >= 4 {",

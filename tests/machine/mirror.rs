@@ -512,7 +512,7 @@ fn finished_job_is_deduplicated_after_promotion() {
             next: 1,
             ..pb::SetConsumer::default()
         };
-        origin.apply(|m, v, s| m.apply_set_consumer(v, s, &set).unwrap().unwrap());
+        origin.apply(|m, v, s| m.apply_set_consumer(v, s, FEATURE_LEVEL, &set).unwrap().unwrap());
         let claim = pb::Claim {
             session: 7,
             number: 1,

@@ -110,7 +110,7 @@ fn acknowledged_jobs_are_deleted_before_limits_apply() {
         next: 1,
         ..pb::SetConsumer::default()
     };
-    origin.apply(|m, v, s| m.apply_set_consumer(v, s, &set).unwrap().unwrap());
+    origin.apply(|m, v, s| m.apply_set_consumer(v, s, FEATURE_LEVEL, &set).unwrap().unwrap());
     publish(&mut origin, &["job"; 4]);
     let mut mirror = mirror_of(&origin, &config);
 
@@ -139,6 +139,7 @@ fn acknowledged_jobs_are_deleted_before_limits_apply() {
     mirror.mirror(&origin.part(mirror.machine.tail(), usize::MAX));
     let import = pb::ImportConsumers {
         changes: Some(pb::ConsumerChanges {
+            version: None,
             existing: None,
             checkpoints: origin.machine.consumer(1).unwrap().checkpoint(),
             settings_only: false,
@@ -199,7 +200,7 @@ fn unwanted_messages_displace_nothing_after_a_recovery() {
             consumer: Some(consumer),
             ..pb::SetConsumer::default()
         };
-        shard.apply(|m, v, s| m.apply_set_consumer(v, s, &set).unwrap().unwrap());
+        shard.apply(|m, v, s| m.apply_set_consumer(v, s, FEATURE_LEVEL, &set).unwrap().unwrap());
         publish(&mut shard, &["wanted"]);
         let recovered = pb::ShardConfig {
             awaits_consumers: true,

@@ -89,6 +89,7 @@ fn rewrite(replica: &Replica, objects: &mut BTreeMap<String, Bytes>, rng: &mut S
         outlines: segment.outlines,
         losses: 0,
         generation,
+        rescans_tombstones: false,
     }))
 }
 
@@ -115,6 +116,7 @@ fn recall(replica: &Replica, objects: &BTreeMap<String, Bytes>, frames: usize) -
         batches: batches.map(|batch| pb::MirroredBatch::new(batch, Vec::new())).collect(),
         losses: 0,
         generation: replica.shard().offloaded().generation + 1,
+        rescans_tombstones: false,
     })
 }
 

@@ -6,6 +6,7 @@ pub(super) mod consume;
 mod consume_safety;
 mod deploy;
 mod edits;
+mod files;
 pub(super) mod input;
 pub(super) mod kv;
 mod publishing;

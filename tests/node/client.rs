@@ -6,7 +6,6 @@ mod calls;
 mod error_details;
 mod identity;
 pub(super) mod python_example;
-mod released_api;
 mod typed_settings;
 
 use std::collections::HashMap;

@@ -79,6 +79,8 @@ impl ControlPlane {
             Some(node.peers.clone()),
         );
         let start = MetaStart {
+            wait_reason: Default::default(),
+            stop: tasks.token(),
             peers: node.peers.clone(),
             cluster_id: "lab".into(),
             replica,

@@ -3,23 +3,24 @@
 use std::assert_matches;
 use std::sync::Arc;
 
-use mainstem::machine::ItemOutcome;
+use mainstem::machine::migrate::MIGRATED_VERSION;
+use mainstem::machine::{FEATURE_LEVEL, ItemOutcome};
 use mainstem::raft::{MetaChange, MetaObserver};
 use mainstem_core::wire::{internal as pb, v1};
 
 use super::relay::{OUTSIDER, shutdown, start_cluster};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stale_leader_checks_condition_accepted_by_another_node() {
+async fn stale_leader_adopts_the_level_of_another_node() {
     let (cluster, planes) = start_cluster().await;
     let all: Vec<_> = planes.iter().flatten().collect();
     let before = Arc::new(pb::ClusterRecord {
-        cluster_version: 1,
+        cluster_version: MIGRATED_VERSION,
         ..pb::ClusterRecord::default()
     });
     for plane in &all[..OUTSIDER] {
         plane.broker.view().changed(&[MetaChange::Cluster(before.clone())]);
-        assert_eq!(plane.broker.view().feature_level(), 1);
+        assert_eq!(plane.broker.view().feature_level(), MIGRATED_VERSION);
     }
     let expect = v1::Expectation {
         subjects: vec![v1::SubjectExpectation {
@@ -37,5 +38,7 @@ async fn stale_leader_checks_condition_accepted_by_another_node() {
         }
     };
     assert_matches!(outcome, ItemOutcome::Rejected(_));
+    let mut levels = all[..OUTSIDER].iter().map(|plane| plane.broker.view().feature_level());
+    assert!(levels.any(|level| level == FEATURE_LEVEL));
     shutdown(cluster, planes).await;
 }

@@ -41,8 +41,8 @@ async fn deferred_proposal_keeps_its_order_and_survives_shutdown() {
     cluster.shutdown().await;
 }
 
-async fn defer_publish(group: &Group, level: u32, shard: ShardId) -> Pending {
-    let footprint = Footprint::of_publish(level, shard, 1);
+async fn defer_publish(group: &Group, may_share: bool, shard: ShardId) -> Pending {
+    let footprint = may_share.then(|| Footprint::of_publish(shard, 1));
     group
         .stage(publish(shard, 0, 2_000), footprint, Urgency::Deferred)
         .await
@@ -56,7 +56,7 @@ async fn leadership_transfer_flushes_deferred_proposals() {
     let leader = cluster.leader(GROUP).await;
     let group = cluster.node(leader).group(GROUP);
     let target = cluster.node(1 - leader).group(GROUP).replica;
-    let _pending = defer_publish(&group, FEATURE_LEVEL, SHARD_OF(GROUP)).await;
+    let _pending = defer_publish(&group, true, SHARD_OF(GROUP)).await;
     group.transfer_leader(target, TIMEOUT).await.unwrap();
     cluster.converge(GROUP).await;
     cluster.assert_stored(1 - leader, GROUP, 0..1);
@@ -77,15 +77,15 @@ async fn stored(mut pending: Pending) -> (u64, u64) {
 
 // With one thread, all proposals are queued before the staging task runs.
 #[tokio::test]
-async fn shards_share_an_entry_from_level_4() {
+async fn shards_share_an_entry() {
     let (mut cluster, group) = start().await;
     // These shards also share a lock.
     let (one, other) = (SHARD_OF(GROUP), ShardId::new(SHARD_OF(GROUP).get() + 1_024));
     let base = cluster.propose(GROUP, create_shard(other)).await.0.get();
     let mut missing = defer_expiry(&group, 4, ShardId::new(999)).await;
     let mut publishes = Vec::new();
-    for (level, shard) in [(4, one), (4, one), (4, other), (3, other), (3, one)] {
-        publishes.push(defer_publish(&group, level, shard).await);
+    for (may_share, shard) in [(true, one), (true, one), (true, other), (false, other), (false, one)] {
+        publishes.push(defer_publish(&group, may_share, shard).await);
     }
     for (pending, (entry, sequence)) in publishes.into_iter().zip([(1, 1), (2, 2), (1, 1), (3, 2), (4, 3)]) {
         assert_eq!(stored(pending).await, (base + entry, sequence));
@@ -129,9 +129,7 @@ async fn consumer_commands_accompany_a_publish_only_with_limits_retention() {
                 ..Default::default()
             })
         };
-        let footprint = Footprint::of_publish(4, shard, 1)
-            .unwrap()
-            .with_retention(Some(assumed));
+        let footprint = Footprint::of_publish(shard, 1).with_retention(Some(assumed));
         let proposals = [
             group.submit_deferred(4, consume()).await,
             group

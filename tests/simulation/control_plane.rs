@@ -88,6 +88,8 @@ impl Member {
         );
         tasks.spawn_vital("hints", self.keeper.run(view, peers.map().clone(), tasks.token()));
         let start = MetaStart {
+            wait_reason: Default::default(),
+            stop: tasks.token(),
             peers: peers.clone(),
             cluster_id: CLUSTER.into(),
             replica: self.replica,

@@ -136,8 +136,8 @@ async fn stage(group: &Group, command: Bytes) -> Result<Pending, ProposeError> {
     let pb::GroupCommand { feature_level, op } = pb::GroupCommand::decode(command.clone()).unwrap();
     match op {
         Some(Op::Publish(publish)) => {
-            let footprint = Footprint::of_publish(feature_level, ShardId::new(publish.shard_id), 1)
-                .map(|footprint| footprint.with_retention(Some(RetentionPolicy::Limits)));
+            let footprint = Footprint::of_publish(ShardId::new(publish.shard_id), 1);
+            let footprint = Some(footprint.with_retention(Some(RetentionPolicy::Limits)));
             let has_producer = publish.items.iter().any(|item| item.producer.is_some());
             let urgency = if has_producer {
                 Urgency::Urgent

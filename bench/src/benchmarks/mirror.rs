@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
-use mainstem_client::current::{self, StreamConfig};
-use mainstem_client::wire::v1::Durability;
+use mainstem_client::proto::Durability;
+use mainstem_client::{self, StreamConfig};
 use mainstem_client::{Publisher, Start};
 use tokio_util::sync::CancellationToken;
 
@@ -151,7 +151,7 @@ async fn publish_with(lab: &Lab, level: Durability) -> Result<RunResult> {
     let client = &regions.eu.client().await?;
     // New clusters take a moment to activate their version.
     until("the level is in force", || async move {
-        Ok(current::Client::from(client.clone())
+        Ok(client
             .edit_stream(StreamConfig::new(STREAM).durability(level))
             .await
             .is_ok())

@@ -52,9 +52,11 @@ pub async fn decoded(lab: &Lab, name: &str) -> Result<Vec<Row>> {
 /// Like [`Server::read`], with `DecodedService.Tail`.
 async fn read_decoded(server: &Server, payloads: &Payloads, messages: u64) -> Result<f64> {
     let mut stub = DecodedServiceClient::new(server.nodes()[server.relay().unwrap_or(0)].channel().await?);
-    let mut request = TailRequest::default();
-    request.stream = STREAM.to_owned();
-    request.stop_at_tail = true;
+    let request = TailRequest {
+        stream: STREAM.to_owned(),
+        stop_at_tail: true,
+        ..TailRequest::default()
+    };
     let begin = Instant::now();
     let mut responses = stub.tail(request).await?.into_inner();
     let mut read = 0;

@@ -83,7 +83,7 @@ async fn measure(lab: &Lab, name: &str, data: &Data) -> Result<Vec<Row>> {
     let plain = filled_server(lab, data, &["--storage-scrub-rate", "0"]).await?;
     let scrubbing = filled_server(lab, data, &[]).await?;
     let begin = Instant::now();
-    while counter(&scrubbing, "storage_scrubbed_bytes_total").await < 1.0 {
+    while counter(&scrubbing, "mainstem_storage_scrubbed_bytes_total").await < 1.0 {
         ensure!(begin.elapsed() < PASS_START_TIMEOUT, "the scrubber did not start");
         sleep(Duration::from_millis(200)).await;
     }
@@ -106,7 +106,7 @@ async fn measure(lab: &Lab, name: &str, data: &Data) -> Result<Vec<Row>> {
     for server in servers {
         server.process().pause(false);
     }
-    let passes = counter(&scrubbing, "storage_scrub_passes_total").await;
+    let passes = counter(&scrubbing, "mainstem_storage_scrub_passes_total").await;
     ensure!(passes < 1.0, "the pass ended before the last round");
 
     let mut rows = Rows::new(name, lab.run, lab.conditions());

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use hdrhistogram::Histogram;
-use mainstem_client::current::Client;
+use mainstem_client::Client;
 use mainstem_client::proto::{GetBySequence, get_request::By};
 use mainstem_client::{Message, Start};
 use mainstem_harness::bucket::{self, Bucket, Fault};

@@ -35,6 +35,13 @@
 {{- toJson . -}}
 {{- end }}
 
+{{/* Converts a quantity to bytes, because Kubernetes stores 1024Mi as 1Gi. */}}
+{{- define "mainstem.bytes" -}}
+{{- $units := dict "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "Ki" 0x400 "Mi" 0x100000 "Gi" 0x40000000 "Ti" 0x10000000000 "Pi" 0x4000000000000 -}}
+{{- $unit := regexFind "[a-zA-Z]*$" . -}}
+{{- mulf (trimSuffix $unit .) (get $units $unit | default 1) | printf "%.0f" -}}
+{{- end }}
+
 {{- define "mainstem.podDefaults" -}}
 # Otherwise Kubernetes sets variables such as MAINSTEM_PORT, which look like settings.
 enableServiceLinks: false

@@ -1,7 +1,7 @@
 {{- $backup := .Values.backup }}
 {{- if and $backup.url $backup.claim }}{{ fail "set only one of backup.url and backup.claim" }}{{ end }}
-{{- if and $backup.url (not (hasPrefix "s3://" $backup.url)) }}
-{{- fail "backup.url must start with s3://; to back up to a volume, set backup.claim" }}
+{{- if and $backup.url (not (regexMatch "^(s3|https?)://" $backup.url)) }}
+{{- fail "backup.url must start with s3:// or https://; to back up to a volume, set backup.claim" }}
 {{- end }}
 {{- if or $backup.url $backup.claim }}
 {{- $labels := include "mainstem.labels" (list . "backup") -}}

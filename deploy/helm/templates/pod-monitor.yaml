@@ -28,8 +28,5 @@ spec:
         - { targetLabel: job, replacement: {{ $job }} }
         - { targetLabel: cluster, replacement: {{ include "mainstem.clusterName" $ | quote }} }
         - { targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name] }
-      # Drops the unprefixed copy of each metric.
-      metricRelabelings:
-        - { action: keep, sourceLabels: [__name__], regex: mainstem_.* }
     {{- end }}
 {{- end }}

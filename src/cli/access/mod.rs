@@ -68,7 +68,7 @@ pub(crate) fn is_admin(caller: &WhoAmIResponse) -> bool {
     caller.roles.iter().any(|role| role == ROLE_ADMIN)
 }
 
-/// Returns the caller's identity for a note, or `None` if the server is too old or does not respond promptly.
+/// Returns the caller's identity for a note, or `None` if the server does not respond promptly.
 pub(super) async fn caller(client: &Client) -> Option<WhoAmIResponse> {
     tokio::time::timeout(NOTE_TIMEOUT, client.who_am_i()).await.ok()?.ok()
 }

@@ -3,6 +3,7 @@
 use clap::Args;
 use mainstem_protocol::model::limits::DUPLICATE_IDS_DEFAULT;
 use toml::Value as Toml;
+use toml_writer::ToTomlKey as _;
 
 use super::access::action_name;
 use super::plan::{is_durable, streams};
@@ -27,15 +28,6 @@ fn section<S: Spec>(header: &str, spec: &S, default: &S) -> String {
         .filter(|(_, option)| spec.get(option) != default.get(option));
     let lines = String::from_iter(differing.map(|(key, option)| format!("{key} = {}\n", spec.get(option))));
     format!("[{header}]\n{lines}")
-}
-
-fn quoted_key(name: &str) -> String {
-    let is_bare = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
-    if is_bare {
-        name.to_owned()
-    } else {
-        Toml::from(name).to_string()
-    }
 }
 
 fn grants(grants: &[Grant], namespace: &str) -> String {
@@ -73,10 +65,10 @@ impl ExportArgs {
             let spec = stream.spec.unwrap_or_default();
             let (header, mut default) = match bucket_of(&spec) {
                 Some(bucket) => (
-                    format!("buckets.{}", quoted_key(bucket)),
+                    format!("buckets.{}", bucket.to_toml_key()),
                     BucketSettings::new().stream_spec(bucket),
                 ),
-                None => (format!("streams.{}", quoted_key(&name)), StreamSpec::default()),
+                None => (format!("streams.{}", name.to_toml_key()), StreamSpec::default()),
             };
             default.shards = 1;
             if spec.duplicate_ids_max.is_none_or(|max| max == DUPLICATE_IDS_DEFAULT) {
@@ -109,7 +101,7 @@ impl ExportArgs {
                 if !matches!(start, None | Some(At::Beginning(_) | At::New(_))) {
                     output::warning(format!("omitted the start position of {name}/{}", spec.name));
                 }
-                let header = format!("consumers.{}.{}", quoted_key(&name), quoted_key(&spec.name));
+                let header = format!("consumers.{}.{}", name.to_toml_key(), spec.name.to_toml_key());
                 sections.push(section(&header, &spec, &ConsumerSpec::default()));
             }
         }
@@ -118,13 +110,13 @@ impl ExportArgs {
                 for role in roles.iter().filter(|role| !role.built_in) {
                     sections.push(format!(
                         "[roles.{}]\n{}",
-                        quoted_key(&role.name),
+                        role.name.to_toml_key(),
                         grants(&role.grants, &namespace)
                     ));
                 }
                 for user in client.list_users_with_local_grants().await? {
                     if !user.roles.is_empty() || !user.grants.is_empty() {
-                        let (name, roles) = (quoted_key(&user.name), Toml::from(user.roles));
+                        let (name, roles) = (user.name.to_toml_key(), Toml::from(user.roles));
                         sections.push(format!(
                             "[users.{name}]\nroles = {roles}\n{}",
                             grants(&user.grants, &namespace)

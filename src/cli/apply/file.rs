@@ -2,14 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::io::{self, BufReader};
+use std::io;
 use std::path::Path;
 
+use mainstem_protocol::text;
 use serde::Deserialize;
 use toml::Spanned;
 
 use crate::failure::Failure;
-use crate::input::encoding::{self, Input};
+
+/// Holds the export of a cluster with the maximum number of streams.
+const FILE_BYTES_MAX: usize = 64 << 20;
 
 pub(super) type Key = Spanned<String>;
 pub(super) type Named<T> = BTreeMap<Key, T>;
@@ -51,12 +54,12 @@ pub(super) struct File {
 }
 
 fn read_text(path: &Path) -> io::Result<String> {
-    let input: Input = if path == Path::new("-") {
-        Box::new(BufReader::new(io::stdin()))
+    let bytes = if path == Path::new("-") {
+        text::bounded(io::stdin(), FILE_BYTES_MAX)
     } else {
-        Box::new(BufReader::new(std::fs::File::open(path)?))
+        text::bounded(std::fs::File::open(path)?, FILE_BYTES_MAX)
     };
-    io::read_to_string(encoding::json(input)?)
+    text::decode(&bytes?)
 }
 
 impl File {
@@ -68,9 +71,13 @@ impl File {
             text,
             sections: Sections::default(),
         };
-        let parsed = toml::from_str(&file.text);
-        file.sections =
-            parsed.map_err(|error| file.mistake_at(error.span().map_or(0, |span| span.start), error.message()))?;
+        let mistake = |error: toml::de::Error, kind: &str| {
+            let offset = error.span().map_or(0, |span| span.start);
+            file.mistake_at(offset, format!("{kind}{}", error.message()))
+        };
+        let document = toml::Deserializer::parse(&file.text)
+            .map_err(|error| mistake(error, "expected TOML in the format of `mainstem export`: "))?;
+        file.sections = Sections::deserialize(document).map_err(|error| mistake(error, ""))?;
         Ok(file)
     }
 

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
+use pem::{EncodeConfig, LineEnding};
 use rcgen::{KeyPair, SigningKey as _};
 use rustls::RootCertStore;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -97,11 +96,8 @@ impl Chain {
     /// Returns a certificate and its intermediates in PEM format.
     pub fn to_pem(&self, leaf: &[u8]) -> String {
         let intermediates = self.intermediates().iter().map(|block| &block.contents[..]);
-        let mut pem = String::new();
-        for der in std::iter::once(leaf).chain(intermediates) {
-            let lines = Vec::from_iter(der.chunks(48).map(|line| BASE64.encode(line))).join("\n");
-            pem += &format!("-----BEGIN CERTIFICATE-----\n{lines}\n-----END CERTIFICATE-----\n");
-        }
-        pem
+        let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+        let encode = |der| pem::encode_config(&pem::Pem::new("CERTIFICATE", der), config);
+        std::iter::once(leaf).chain(intermediates).map(encode).collect()
     }
 }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use mainstem_protocol::text;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType, SerialNumber,
@@ -117,14 +118,18 @@ impl Authority {
         if !path.exists() && !key_path.exists() {
             Self::create(&path, &key_path)?;
         }
-        let read = |file: &Path| {
-            std::fs::read_to_string(file).map_err(|error| {
-                Failure::new(Exit::Failed, format!("cannot read {}: {error}", file.display()))
+        let read = |kind: text::Pem, file: &Path| {
+            kind.read(file).map_err(|error| {
+                let message = format!("cannot read {}: {error}", file.display());
+                if error.kind() == std::io::ErrorKind::InvalidData {
+                    return Failure::usage(message);
+                }
+                Failure::new(Exit::Failed, message)
                     .hint("restore the file; signing needs both the CA's certificate and its key")
             })
         };
-        let trusted = read(&path)?;
-        let key = parse_key(&read(&key_path)?, &key_path)?;
+        let trusted = read(text::Pem::Certificates, &path)?;
+        let key = parse_key(&read(text::Pem::PrivateKey, &key_path)?, &key_path)?;
         if trusted.contains("PRIVATE KEY") {
             return Err(Failure::usage(format!("{} contains a private key", path.display()))
                 .hint("remove the key from the file, which every node and client receives"));
@@ -170,7 +175,7 @@ impl Authority {
         // Some TLS libraries try only the first trusted CA of a given name.
         params.distinguished_name = common_name(&format!("Mainstem CA {:08x}", rand::random::<u32>()));
         let certificate = params.self_signed(&key).map_err(failed)?;
-        api_key::create_private(key_path, &key.serialize_pem())
+        api_key::create_private(key_path, key.serialize_pem())
             .and_then(|()| std::fs::write(path, certificate.pem()))
             .map_err(|error| Failure::from(error).context(format!("cannot create the CA {}", path.display())))
     }

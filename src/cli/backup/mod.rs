@@ -3,7 +3,8 @@
 mod failure;
 mod list;
 mod prune;
-pub(crate) mod restore;
+mod restore;
+pub(crate) mod restored;
 mod run;
 mod selection;
 mod users;

@@ -4,18 +4,19 @@ use std::collections::BTreeSet;
 
 use clap::{ArgGroup, Args};
 use futures_util::StreamExt as _;
-use mainstem_backup::{ClusterRuns, Error, RestoreOptions, RestoredStream, Restorer, Source, StreamPlan, qualified};
+use mainstem_backup::{
+    ClusterRuns, Error, RestoreOptions, RestoredStream, Restorer, RunId, Source, StreamPlan, qualified,
+};
 use serde::Serialize;
 
 use super::rate;
+use super::restored::{adapt, stream_names, warn_of_settings};
 use super::selection::Selection;
-use crate::client::BucketName;
 use crate::client::Client;
-use crate::client::proto::StreamSpec;
 use crate::connect::{Connect, Globals};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
-use crate::units::{self, Moment, show_count, show_duration_us, show_quantity, show_time_us};
+use crate::units::{self, Moment, show_count, show_quantity, show_time_us};
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("content").required(true).multiple(true).args(["streams", "all", "all_namespaces", "users"]))]
@@ -71,6 +72,8 @@ pub(super) struct RestoreArgs {
 struct StreamReport {
     #[serde(flatten)]
     restored: RestoredStream,
+    #[serde(flatten)]
+    source: RunId,
     warnings: Vec<String>,
 }
 
@@ -145,11 +148,22 @@ impl RestoreArgs {
         while let Some((plan, result)) = results.next().await {
             match result {
                 Ok(restored) => {
-                    let mut warnings = warnings(plan, &restored);
-                    warnings.extend(adapt_compaction(&client, plan, &restored).await);
-                    describe(&restored, &warnings);
-                    warn_of_settings(plan, &restored);
-                    report.streams.push(StreamReport { restored, warnings });
+                    let warnings = [warnings(&restored), adapt(&client, &plan.spec, &restored).await].concat();
+                    describe(&restored, &plan.run, &warnings);
+                    if !plan.spec.sources.is_empty() {
+                        output::warning(format_args!(
+                            "{}: copying resumes at the run's source positions. With --at, or if a source was recreated or \
+                             restored from an earlier release's run, messages can be copied twice and a NATS mirror can stop",
+                            qualified(&restored.namespace, &restored.stream)
+                        ));
+                    }
+                    warn_of_settings(&plan.spec, &restored);
+                    let source = plan.run.clone();
+                    report.streams.push(StreamReport {
+                        restored,
+                        source,
+                        warnings,
+                    });
                 }
                 Err(error) => {
                     let failure = stream_failure(error);
@@ -227,7 +241,7 @@ impl RestoreArgs {
         }
         for name in &self.streams {
             let find = |name: &str| available.iter().find(|entry| entry.0 == namespace && entry.1 == name);
-            let found = find(name).or_else(|| find(&BucketName::new(name).stream()));
+            let found = stream_names(name).iter().find_map(|name| find(name));
             let what = format!("stream or bucket {}", qualified(namespace, name));
             selected.insert(*found.ok_or_else(|| self.not_found(source, at_us, &what))?);
         }
@@ -240,63 +254,23 @@ impl RestoreArgs {
 }
 
 /// Prints the result for one stream to standard error.
-fn describe(restored: &RestoredStream, warnings: &[String]) {
+fn describe(restored: &RestoredStream, source: &RunId, warnings: &[String]) {
     let name = qualified(&restored.namespace, &restored.stream);
     if restored.already_restored {
-        return output::status(format_args!("{name} was already restored from {}", restored.source));
+        return output::status(format_args!("{name} was already restored from {source}"));
     }
     let next = match restored.tails[..] {
         [tail] => format!("; the next sequence is {}", show_count(tail)),
         _ => String::new(),
     };
     let messages = show_quantity(restored.messages, "message");
-    output::status(format_args!(
-        "restored {name} from {}: {messages}{next}",
-        restored.source
-    ));
+    output::status(format_args!("restored {name} from {source}: {messages}{next}"));
     for warning in warnings {
         output::warning(format_args!("{name}: {warning}"));
     }
 }
 
-fn warn_of_settings(plan: &StreamPlan, restored: &RestoredStream) {
-    let (name, spec) = (qualified(&restored.namespace, &restored.stream), &plan.spec);
-    if !spec.sources.is_empty() {
-        output::warning(format_args!(
-            "{name}: copying resumes at the run's source positions. With --at, or if a source was recreated or restored \
-             from an earlier release's run, messages can be copied twice and a NATS mirror can stop"
-        ));
-    }
-    warn_of_disabled_settings(&restored.namespace, &restored.stream, spec, &restored.disabled_settings);
-}
-
-/// Shows the command that gives a restored stream the settings of `spec` that `paths` name.
-pub(crate) fn warn_of_disabled_settings(namespace: &str, stream: &str, spec: &StreamSpec, paths: &[String]) {
-    let name = qualified(namespace, stream);
-    let duration = |us: Option<u64>| show_duration_us(us.unwrap_or(0)).replace(' ', "");
-    let flags = paths.iter().map(|path| match path.as_str() {
-        "limits.max_age_us" => format!("--max-age {}", duration(spec.limits.and_then(|l| l.max_age_us))),
-        "delete_marker_ttl_us" => format!("--delete-marker-ttl {}", duration(spec.delete_marker_ttl_us)),
-        "sources" => {
-            let sources = spec
-                .sources
-                .iter()
-                .map(|source| output::shell_word(&source.to_string()));
-            Vec::from_iter(sources.map(|source| format!("--source {source}"))).join(" ")
-        }
-        path => format!("--{}", path.replace('_', "-")),
-    });
-    if !paths.is_empty() {
-        output::warning(format_args!(
-            "{name}: settings that could delete or add messages at once are disabled. Applications that declare the \
-             stream with them fail with STREAM_DIFFERS until you run `mainstem \
-             stream edit {stream} {} --namespace {namespace}`",
-            Vec::from_iter(flags).join(" "),
-        ));
-    }
-}
-
-fn warnings(plan: &StreamPlan, restored: &RestoredStream) -> Vec<String> {
+fn warnings(restored: &RestoredStream) -> Vec<String> {
     let warnings = restored.warnings.iter().map(|warning| match &warning.later_run {
         Some(id) => format!(
             "{}. To restore the later messages as another stream, replace --at with `--run {}`",
@@ -304,38 +278,7 @@ fn warnings(plan: &StreamPlan, restored: &RestoredStream) -> Vec<String> {
         ),
         None => warning.message.clone(),
     });
-    let mut warnings: Vec<_> = warnings.collect();
-    if plan.spec.is_mirrored() {
-        warnings.push(format!("its durability is not in force until {} has a mirror that has caught up; `mainstem stream edit --standby` selects another cluster", plan.spec.standby));
-    }
-    if restored.stream != plan.spec.name && BucketName::of_stream(&plan.spec.name).is_some() {
-        warnings.push(format!(
-            "the keys keep the subjects of the original bucket, so read them with `mainstem sub {} --namespace {}`",
-            restored.stream, restored.namespace
-        ));
-    }
-    warnings
-}
-
-/// Makes a renamed topic compare keys, because its messages keep their subjects. Returns a warning if a renamed stream still
-/// compares subjects.
-async fn adapt_compaction(client: &Client, plan: &StreamPlan, restored: &RestoredStream) -> Option<String> {
-    if restored.stream == plan.spec.name || plan.spec.compact_after_us.is_none() || plan.spec.compact_by_key {
-        return None;
-    }
-    let spec = StreamSpec {
-        namespace: restored.namespace.clone(),
-        name: restored.stream.clone(),
-        compact_by_key: true,
-        ..StreamSpec::default()
-    };
-    let paths = vec!["compact_by_key".to_owned()];
-    if plan.spec.explicit_shards && client.update_stream(spec, paths, None).await.is_ok() {
-        return None;
-    }
-    let warning = "the messages keep their subjects, so new messages and tombstones do not replace them; if they have keys, \
-        run `mainstem stream edit --compact-by-key`";
-    Some(warning.to_owned())
+    warnings.collect()
 }
 
 /// Converts the error of one stream. Any error but [`Error::PartlyRestored`] occurred before data was sent.

@@ -188,7 +188,6 @@ impl RunArgs {
         globals: &Globals,
         signals: &mut Signals,
     ) -> Result<Store, Failure> {
-        // This call also detects a cluster that does not support backups before anything is written.
         let recorded = match client.backups().await {
             Ok(response) => response.backups,
             Err(e) if e.is_access_denied() && self.every.is_some() => Vec::new(),

@@ -14,12 +14,13 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use self::content::Content;
 use self::report::Report;
+use super::confirm::confirm;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::output;
 use super::publish::codec;
 use super::units;
-use crate::client::proto::StreamSpec;
+use crate::client::proto::{DiscardPolicy, StreamSpec};
 use crate::client::{Client, Codec};
 
 /// Measures publishing and reading, and verifies every message. Without --stream, it uses a temporary stream.
@@ -50,7 +51,7 @@ struct Load {
     #[arg(long, value_name = "SIZE", default_value = "128", value_parser = units::size)]
     size: u64,
 
-    /// Number of subjects
+    /// Number of subjects, at most 10M
     #[arg(long, value_name = "N", default_value = "1", value_parser = units::count)]
     subjects: u64,
 
@@ -98,6 +99,10 @@ struct Load {
     #[arg(long, value_name = "NAME")]
     stream: Option<String>,
 
+    /// Do not ask for confirmation if the stream has messages that its limits could delete
+    #[arg(long, short = 'y')]
+    yes: bool,
+
     /// Do not verify message contents
     #[arg(long)]
     no_verify: bool,
@@ -143,7 +148,7 @@ struct BenchStream {
 }
 
 impl BenchStream {
-    async fn open(load: &Load, globals: &Globals) -> Result<Self, Failure> {
+    async fn open(command: &BenchCommand, load: &Load, globals: &Globals) -> Result<Self, Failure> {
         let client = load.connect.client(globals)?;
         let temporary = load.stream.is_none();
         let name = match &load.stream {
@@ -164,7 +169,13 @@ impl BenchStream {
             }
             Err(e) => return Err(e.into()),
         };
-        let filters = stream.spec.unwrap_or_default().subjects;
+        let spec = stream.spec.unwrap_or_default();
+        let has_messages = stream.shards.iter().any(|shard| shard.messages > 0);
+        if !matches!(command, BenchCommand::Sub(_)) && has_messages && displaces_messages(&spec) {
+            let question = format!("The benchmark's messages can replace those of stream {name}. Continue?");
+            confirm(load.yes, &question)?;
+        }
+        let filters = spec.subjects;
         let subjects = subjects(&filters, load.subjects).ok_or_else(|| {
             Failure::usage(format!(
                 "--subjects {}: stream {name} does not accept that many subjects; its subjects are {}",
@@ -187,6 +198,16 @@ impl BenchStream {
         Ok(())
     }
 }
+
+/// Returns whether new messages can make a stream delete older ones.
+fn displaces_messages(spec: &StreamSpec) -> bool {
+    let limits = spec.limits.unwrap_or_default();
+    let trims = limits.max_bytes.or(limits.max_messages).is_some() && limits.discard() != DiscardPolicy::New;
+    trims || (spec.max_per_subject > 0 && !spec.discard_new_per_subject) || spec.compact_after_us.is_some()
+}
+
+/// The subjects are generated in advance, and each takes about 60 bytes of memory.
+const SUBJECTS_MAX: u64 = 10_000_000;
 
 /// Generates `count` subjects that match `filters`, or returns `None` if the filters do not allow that many.
 fn subjects(filters: &[String], count: u64) -> Option<Vec<String>> {
@@ -227,7 +248,10 @@ impl BenchArgs {
                 "--count, --subjects and --publishers must be at least 1",
             ));
         }
-        let stage = BenchStream::open(load, globals).await?;
+        if load.subjects > SUBJECTS_MAX {
+            return Err(Failure::usage(format!("--subjects must be at most {SUBJECTS_MAX}")));
+        }
+        let stage = BenchStream::open(&self.command, load, globals).await?;
         let measured = tokio::select! {
             measured = measure(&self.command, load, &stage) => measured,
             _ = tokio::signal::ctrl_c() => Err(Failure::new(Exit::Failed, "interrupted")),

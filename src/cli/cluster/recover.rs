@@ -10,7 +10,9 @@ use tokio::time::Instant;
 use super::is_transient;
 use crate::access::mode_name;
 use crate::client::Client;
-use crate::client::proto::{AccessMode, RecoverRequest, RecoverResponse, ShardRecovery, ShardRecoveryState as State};
+use crate::client::proto::{
+    AccessMode, BetterCopy, RecoverRequest, RecoverResponse, ShardRecovery, ShardRecoveryState as State,
+};
 use crate::confirm::confirm;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
@@ -23,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 ///
 /// The command shows a plan, and asks for confirmation. It then removes the lost nodes, and each Raft group without a quorum
 /// continues from its best surviving replica. Everything that only the lost nodes had is discarded. Repeat the command after
-/// an interruption. It exits with 10 if a shard has no surviving replica.
+/// an interruption. It changes nothing if a mirror or the tier has later messages, or cannot be checked. It exits with 10 if a shard has no surviving replica.
 #[derive(Debug, Args)]
 pub(super) struct RecoverArgs {
     /// Names or ids of the permanently lost nodes, separated by commas. All other nodes must be running
@@ -35,6 +37,9 @@ pub(super) struct RecoverArgs {
     /// Accept the loss without a prompt
     #[arg(long, short = 'y', conflicts_with = "dry_run")]
     yes: bool,
+    /// Continue although a mirror or the tier has messages that the survivors are missing, or cannot be checked
+    #[arg(long)]
+    ignore_copies: bool,
     #[command(flatten)]
     format: FormatArg,
 }
@@ -51,7 +56,14 @@ impl RecoverArgs {
                 output::data(table(&state).as_bytes())?;
             }
             risks(&state).into_iter().for_each(output::warning);
+            let objections = objections(&state);
+            objections.iter().for_each(output::warning);
             if !self.dry_run {
+                if !objections.is_empty() && !self.ignore_copies {
+                    let message = "the recovery may discard messages that another copy has; nothing was changed";
+                    let hint = "follow the warnings above, or pass --ignore-copies to continue without those messages";
+                    return Err(Failure::usage(message).hint(hint));
+                }
                 confirm(self.yes, &question(&state))?;
                 state = perform(client, &state).await?;
             }
@@ -64,6 +76,13 @@ impl RecoverArgs {
         if !state.is_done {
             output::status("nothing was changed");
             return Ok(());
+        }
+        // A failure of this call must not look like a failed recovery.
+        if !matches!(client.tier().await, Ok(None)) {
+            output::status(
+                "once the lost nodes are stopped, run `mainstem cluster tier claim`; until then, the tier can be shared, \
+                 which keeps the cluster unhealthy",
+            );
         }
         let lost = stream_names(&state, |shard| shard.state() == State::NoReplica);
         if !lost.is_empty() {
@@ -162,6 +181,46 @@ fn risks(plan: &RecoverResponse) -> Vec<String> {
     risks
 }
 
+/// Says which copies have, or may have, messages that the plan discards.
+fn objections(plan: &RecoverResponse) -> Vec<String> {
+    // A shard without a replica stays unavailable, so it loses nothing more.
+    let planned = Vec::from_iter(plan.shards.iter().filter(|shard| shard.state() == State::Planned));
+    if planned.is_empty() {
+        return Vec::new();
+    }
+    let copies = planned.iter().flat_map(|shard| &shard.better_copies);
+    let mut objections = Vec::new();
+    for cluster in BTreeSet::from_iter(copies.map(|copy| &copy.cluster)) {
+        let streams = stream_names(plan, |shard| {
+            shard.state() == State::Planned && shard.better_copies.iter().any(|copy| copy.cluster == *cluster)
+        });
+        let remedy = if cluster.is_empty() {
+            "first run `mainstem cluster tier restore --from` in another cluster"
+        } else {
+            "first run `mainstem region failover --force` or `mainstem mirror promote --force` there"
+        };
+        let place = place_name(cluster);
+        objections.push(format!(
+            "{place} has later messages of {streams}; to keep them, {remedy}"
+        ));
+    }
+    for copy in &plan.unchecked_copies {
+        let place = place_name(&copy.cluster);
+        objections.push(format!(
+            "cannot check whether {place} has later messages: {}",
+            copy.problem
+        ));
+    }
+    objections
+}
+
+fn place_name(cluster: &str) -> String {
+    match cluster {
+        "" => "the tier".to_owned(),
+        cluster => format!("cluster {cluster}"),
+    }
+}
+
 fn stream_name(shard: &ShardRecovery) -> String {
     output::qualified_name(&shard.namespace, &shard.stream)
 }
@@ -193,8 +252,10 @@ fn table(state: &RecoverResponse) -> String {
         ">last sequence",
         "last message",
         ">continues at",
+        "better copy",
     ]);
     let unless_zero = |number: u64, show: fn(u64) -> String| if number == 0 { String::new() } else { show(number) };
+    let describe = |copy: &BetterCopy| format!("{} up to {}", place_name(&copy.cluster), copy.last_sequence);
     for shard in &state.shards {
         table.add_row([
             stream_name(shard),
@@ -204,6 +265,7 @@ fn table(state: &RecoverResponse) -> String {
             unless_zero(shard.last_sequence, |sequence| sequence.to_string()),
             unless_zero(shard.last_time_us, show_time_ms),
             unless_zero(shard.next_sequence, |sequence| sequence.to_string()),
+            Vec::from_iter(shard.better_copies.iter().map(describe)).join(", "),
         ]);
     }
     format!("{table}\n")
@@ -211,6 +273,8 @@ fn table(state: &RecoverResponse) -> String {
 
 fn to_json(state: &RecoverResponse) -> Value {
     let shards = state.shards.iter().map(|shard| {
+        let copies = shard.better_copies.iter();
+        let copies = copies.map(|copy| json!({"cluster": copy.cluster, "last_sequence": copy.last_sequence}));
         json!({
             "namespace": shard.namespace,
             "stream": shard.stream,
@@ -222,14 +286,18 @@ fn to_json(state: &RecoverResponse) -> Value {
             "last_time_us": shard.last_time_us,
             "next_sequence": shard.next_sequence,
             "standby": shard.standby,
+            "better_copies": Vec::from_iter(copies),
         })
     });
     let catalog = state.catalog.as_ref();
+    let unchecked = state.unchecked_copies.iter();
+    let unchecked = unchecked.map(|copy| json!({"cluster": copy.cluster, "problem": copy.problem}));
     json!({
         "done": state.is_done,
         "lost_nodes": Vec::from_iter(state.lost_nodes.values()),
         "catalog": catalog.map(|catalog| json!({"node": catalog.node, "contact_us": catalog.contact_us})),
         "access_mode": mode_name(state.access_mode()),
         "shards": Vec::from_iter(shards),
+        "unchecked_copies": Vec::from_iter(unchecked),
     })
 }

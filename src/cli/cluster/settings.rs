@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::client::Client;
 use crate::client::model::micros;
-use crate::client::proto::{ClusterSettings, SettingValues, UpdateSettingsRequest};
+use crate::client::proto::SettingValues;
 use crate::failure::Failure;
 use crate::output::{self, Format, FormatArg};
 use crate::units::{self, show_duration_us};
@@ -87,16 +87,6 @@ fn request(changes: &[Change]) -> Result<SettingValues, Failure> {
     Ok(request)
 }
 
-/// Converts the settings of a server that has no `SettingsService`.
-fn from_older_server(settings: ClusterSettings) -> SettingValues {
-    SettingValues {
-        meta_voters_max: Some(settings.meta_voters_max),
-        replace_after_us: Some(settings.replace_after_us),
-        moves_per_node_max: Some(settings.moves_per_node_max),
-        default_replicas: Some(1),
-    }
-}
-
 fn settings_json(values: &SettingValues) -> serde_json::Value {
     json!({
         "meta_voters_max": values.meta_voters_max,
@@ -134,15 +124,8 @@ fn rows(s: &SettingValues) -> [(&'static str, String, &'static str); 4] {
 
 impl SettingsArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
-        let both = match client.settings().await {
-            Ok(response) => [response.settings, response.defaults],
-            Err(error) if error.may_be_unknown_method() => {
-                let cluster = client.cluster().await?;
-                [cluster.settings, cluster.default_settings].map(|settings| settings.map(from_older_server))
-            }
-            Err(error) => return Err(error.into()),
-        };
-        let [now, defaults] = both.map(Option::unwrap_or_default);
+        let response = client.settings().await?;
+        let [now, defaults] = [response.settings, response.defaults].map(Option::unwrap_or_default);
         if self.format.format == Format::Json {
             return output::json(&json!({ "settings": settings_json(&now), "defaults": settings_json(&defaults) }));
         }
@@ -156,19 +139,7 @@ impl SettingsArgs {
 
 impl SetArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
-        let changes = request(&self.changes)?;
-        let now = match client.set_settings(changes).await {
-            Err(error) if error.may_be_unknown_method() && changes.default_replicas.is_none() => {
-                let request = UpdateSettingsRequest {
-                    meta_voters_max: changes.meta_voters_max,
-                    replace_after_us: changes.replace_after_us,
-                    moves_per_node_max: changes.moves_per_node_max,
-                    request_id: String::new(),
-                };
-                from_older_server(client.update_settings(request).await?)
-            }
-            result => result?,
-        };
+        let now = client.set_settings(request(&self.changes)?).await?;
         match self.format.format {
             Format::Json => output::json(&settings_json(&now)),
             Format::Table => {

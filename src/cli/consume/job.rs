@@ -3,22 +3,20 @@
 use std::io;
 use std::process::{ExitStatus, Stdio};
 
+use rustix::process::Signal;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 
 use crate::client::StoredMessage;
+use crate::signals::signal_group;
 
 /// A running command. Dropping it kills the command and every process that it has started.
 struct Job(Child);
 
 impl Drop for Job {
-    #[allow(unsafe_code)]
     fn drop(&mut self) {
-        if let Some(group) = self.0.id().and_then(|pid| libc::pid_t::try_from(pid).ok()) {
-            // SAFETY: `kill` takes no pointers. The child leads the process group and has not been reaped, so the group
-            // ID cannot have been reused.
-            unsafe { libc::kill(-group, libc::SIGKILL) };
-        }
+        // The child leads the process group and has not been reaped, so the group ID cannot have been reused.
+        signal_group(self.0.id(), Signal::KILL);
     }
 }
 
@@ -39,10 +37,7 @@ pub(super) async fn run(command: &str, message: &StoredMessage, attempt: u32) ->
         .stdin(Stdio::piped());
     // SAFETY: `setsid` is async-signal-safe, and the closure does not allocate.
     unsafe {
-        shell.pre_exec(|| match libc::setsid() {
-            -1 => Err(io::Error::last_os_error()),
-            _ => Ok(()),
-        });
+        shell.pre_exec(|| Ok(rustix::process::setsid().map(drop)?));
     }
     let mut job = Job(shell.spawn()?);
     if let Some(mut input) = job.0.stdin.take() {

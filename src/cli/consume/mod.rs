@@ -280,8 +280,7 @@ impl ConsumeArgs {
     ) -> Result<(), Failure> {
         let mut out = BufWriter::new(io::stdout());
         let pipe = if self.ack { Pipe::of_stdout()? } else { None };
-        // Extend the deadline within the consumer's inactivity timeout too. Otherwise older servers would remove the
-        // consumer as inactive.
+        // Extending a deadline also counts as activity of the consumer.
         let timeout_us = spec.shortest_ack_wait_us().min(spec.inactive_us.unwrap_or(u64::MAX));
         let progress_interval = Duration::from_micros(timeout_us) / 3;
         let mut signals = Signals::watch()?;

@@ -25,7 +25,7 @@ impl Pipe {
         loop {
             // In this order, because the reader may read the rest and then exit.
             let is_closed = self.is_closed()?;
-            if self.unread_bytes()? == 0 {
+            if rustix::io::ioctl_fionread(&self.0)? == 0 {
                 return Ok(());
             }
             if is_closed {
@@ -36,16 +36,6 @@ impl Pipe {
             } else {
                 tokio::time::sleep((started.elapsed() / 8).min(POLL_INTERVAL_MAX)).await;
             }
-        }
-    }
-
-    #[allow(unsafe_code)]
-    fn unread_bytes(&self) -> io::Result<libc::c_int> {
-        let mut bytes: libc::c_int = 0;
-        // SAFETY: the descriptor is open, and `FIONREAD` writes one `int`.
-        match unsafe { libc::ioctl(self.0.as_raw_fd(), libc::FIONREAD, &raw mut bytes) } {
-            -1 => Err(io::Error::last_os_error()),
-            _ => Ok(bytes),
         }
     }
 

@@ -22,7 +22,7 @@ use super::stream::messages::explain_unmatched_filters;
 use super::suggest;
 use super::units::{self, Begin, Position, show_count};
 use crate::client::model::micros;
-use crate::client::proto::{ConsumerSpec, MessagePosition};
+use crate::client::proto::{ConsumerSpec, MessagePosition, RetentionPolicy};
 use crate::client::{Client, StoredMessage};
 
 /// Create, inspect, edit and remove consumers
@@ -267,6 +267,13 @@ async fn list_all(client: &Client, format: output::Format, now_us: u64) -> Resul
     list(&all, true, format, now_us).and(result)
 }
 
+/// Asks for confirmation if the expiry of a consumer would delete messages.
+async fn confirm_expiry(client: &Client, stream: &str) -> Result<(), Failure> {
+    let spec = client.get_stream(stream).await?.spec.unwrap_or_default();
+    let question = format!("When the consumer expires, {stream} deletes the messages that only it needs. Continue?");
+    confirm(spec.retention() != RetentionPolicy::Interest, &question)
+}
+
 impl ConsumerArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
@@ -338,6 +345,9 @@ impl ConsumerArgs {
                     return Err(Failure::usage(
                         "no setting to change was given; see `mainstem consumer edit --help`",
                     ));
+                }
+                if spec.inactive_us.is_some() && !args.selection.yes {
+                    confirm_expiry(&client, &args.which.stream).await?;
                 }
                 let has_wait = spec.ack_wait_us.is_some();
                 let consumer = client

@@ -114,11 +114,6 @@ async fn settle(client: &Client, stream: &str, name: &str, at: MessagePosition, 
 }
 
 pub(super) async fn retry(client: &Client, stream: &str, name: &str, at: MessagePosition) -> Result<(), Failure> {
-    let needed = mainstem_protocol::feature::Feature::RetryNow;
-    if !needed.is_active(client.server_info().await?.cluster_version) {
-        let problem = format!("`consumer retry` needs cluster version {}", needed.version());
-        return Err(Failure::new(Exit::Failed, problem).hint("see `mainstem cluster upgrade`"));
-    }
     settle(client, stream, name, at, AckKind::Return).await?;
     output::line(format!(
         "{}:{} will be redelivered, unless it has no attempts left",

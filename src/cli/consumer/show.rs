@@ -15,7 +15,7 @@ use crate::units::{show_age_us, show_count, show_duration_us, show_time_us};
 pub(super) fn totals(consumer: &Consumer) -> [u64; 5] {
     let shards = &consumer.shards;
     [
-        shards.iter().map(|shard| shard.tail.saturating_sub(shard.next)).sum(),
+        shards.iter().map(ConsumerShard::behind).sum(),
         shards.iter().map(|shard| shard.pending).sum(),
         shards.iter().map(|shard| shard.dead_letters).sum(),
         shards.iter().map(|shard| shard.delivered).sum(),
@@ -30,12 +30,11 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
-    /// Sums the backlog of these shards. Older servers report no backlog, so the number of unread sequences serves as
-    /// an upper bound.
+    /// Sums the backlog of these shards. If a shard reports none, its number of unread sequences is an upper bound.
     pub(crate) fn of<'a>(shards: impl IntoIterator<Item = &'a ConsumerShard>) -> Self {
         let (mut messages, mut is_upper_bound) = (0, false);
         for shard in shards {
-            let count = shard.backlog.unwrap_or(shard.tail.saturating_sub(shard.next));
+            let count = shard.backlog.unwrap_or(shard.behind());
             messages += count;
             is_upper_bound |= count > 0 && (shard.backlog.is_none() || shard.backlog_is_upper_bound);
         }

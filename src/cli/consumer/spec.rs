@@ -202,14 +202,14 @@ pub(super) struct Selection {
     /// Deliver messages without their payloads
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     headers_only: Option<bool>,
-    /// Do not ask for confirmation when new filters can delete messages from a stream with interest retention
+    /// Do not ask for confirmation when new filters or --inactive can delete messages from a stream with interest retention
     #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
-    yes: bool,
+    pub(super) yes: bool,
 }
 
 impl Selection {
     pub(super) async fn read(
-        self,
+        &self,
         client: &Client,
         stream: &str,
         spec: &mut ConsumerSpec,

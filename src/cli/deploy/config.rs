@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use toml::Value;
+use toml_writer::ToTomlKey as _;
 
 use super::address::Listener;
 use super::directory::{ADMIN_KEY_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE, TOKEN_FILE, node_dir};
@@ -213,13 +214,13 @@ impl Config {
         self.0.iter().flat_map(|(section, settings)| {
             settings.iter().enumerate().map(move |(index, (key, value))| {
                 let header = if index == 0 {
-                    format!("\n[{}]\n", quoted(section))
+                    format!("\n[{}]\n", section.to_toml_key())
                 } else {
                     String::new()
                 };
                 (
                     format!("{section}.{key}"),
-                    format!("{header}{} = {value}\n", quoted(key)),
+                    format!("{header}{} = {value}\n", key.to_toml_key()),
                 )
             })
         })
@@ -275,14 +276,4 @@ fn print_config(text: &str) -> io::Result<Output> {
         let _ = input.write_all(text.as_bytes());
     }
     child.wait_with_output()
-}
-
-/// Quotes a TOML key if necessary.
-fn quoted(key: &str) -> String {
-    let is_bare = !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || "_-".contains(c));
-    if is_bare {
-        key.to_owned()
-    } else {
-        serde_json::Value::from(key).to_string()
-    }
 }

@@ -7,6 +7,8 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use mainstem_protocol::text;
+
 use super::config::Config;
 use crate::api_key;
 use crate::failure::{Exit, Failure};
@@ -38,13 +40,13 @@ fn create_private_dir(path: &Path) -> io::Result<()> {
 }
 
 /// Creates or replaces a private file atomically and durably.
-fn write_private(path: &Path, text: &str) -> Result<(), Failure> {
+fn write_private(path: &Path, contents: &[u8]) -> Result<(), Failure> {
     let dir = path.parent().expect("the path has a parent directory");
     let temporary = dir.join(".incomplete");
     // An interrupted run may have left the file behind.
     let _ = fs::remove_file(&temporary);
     create_private_dir(dir)
-        .and_then(|()| api_key::create_private(&temporary, text))
+        .and_then(|()| api_key::create_private(&temporary, contents))
         .and_then(|()| fs::rename(&temporary, path))
         .map_err(|error| failed("write", path, error))?;
     // Some file systems cannot fsync a directory.
@@ -55,7 +57,7 @@ fn write_private(path: &Path, text: &str) -> Result<(), Failure> {
 impl Directory {
     pub fn open(path: &Path) -> Result<Self, Failure> {
         if !path.exists() {
-            write_private(&path.join(".gitignore"), "# This directory contains secrets.\n*\n")?;
+            write_private(&path.join(".gitignore"), b"# This directory contains secrets.\n*\n")?;
         }
         let lock = File::open(path).map_err(|error| failed("open", path, error))?;
         // Other errors mean that the file system cannot lock a directory.
@@ -71,23 +73,28 @@ impl Directory {
         })
     }
 
-    pub fn read(&self, file: &Path) -> Result<Option<String>, Failure> {
+    fn read_bytes(&self, file: &Path) -> Result<Option<Vec<u8>>, Failure> {
         let path = self.path.join(file);
-        match fs::read_to_string(&path) {
-            Ok(text) => Ok(Some(text)),
+        match text::read_bytes(&path) {
+            Ok(bytes) => Ok(Some(bytes)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(failed("read", &path, error)),
         }
     }
 
+    pub fn read(&self, file: &Path) -> Result<Option<String>, Failure> {
+        let text = self.read_bytes(file)?.map(|bytes| text::decode(&bytes)).transpose();
+        text.map_err(|error| failed("read", &self.path.join(file), error))
+    }
+
     /// Writes a file, and keeps its previous version. Returns whether the file changed.
-    pub fn write(&self, file: &Path, text: &str) -> Result<bool, Failure> {
-        match self.read(file)? {
-            Some(previous) if previous == text => return Ok(false),
+    pub fn write(&self, file: &Path, contents: &[u8]) -> Result<bool, Failure> {
+        match self.read_bytes(file)? {
+            Some(previous) if previous == contents => return Ok(false),
             Some(previous) => write_private(&self.replaced.join(file), &previous)?,
             None => {}
         }
-        write_private(&self.path.join(file), text)?;
+        write_private(&self.path.join(file), contents)?;
         Ok(true)
     }
 
@@ -104,13 +111,13 @@ impl Directory {
         Err(Failure::new(Exit::Failed, message).hint("restore the file from a backup or from a node's directory"))
     }
 
-    /// Returns a secret. Generates it if it is missing and not in use.
-    pub fn secret(&self, file: &Path, in_use: bool, generate: impl FnOnce() -> String) -> Result<String, Failure> {
+    /// Returns the bytes of a secret, which nodes get unchanged. Generates it if it is missing and not in use.
+    pub fn secret(&self, file: &Path, in_use: bool, generate: impl FnOnce() -> String) -> Result<Vec<u8>, Failure> {
         if in_use {
             self.require(file)?;
         }
-        let secret = self.read(file)?.unwrap_or_else(|| generate() + "\n");
-        if secret.trim().is_empty() {
+        let secret = self.read_bytes(file)?.unwrap_or_else(|| (generate() + "\n").into());
+        if secret.trim_ascii().is_empty() {
             return Err(Failure::usage(format!("{} is empty", self.path.join(file).display())).hint("restore the file"));
         }
         self.write(file, &secret)?;

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::io::{self, BufReader, Read as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mainstem_backup::{Location, location};
+use mainstem_protocol::text;
 use serde::Deserialize;
 use toml::{Spanned, Value};
 
@@ -14,9 +15,7 @@ use super::address::{Address, PORTS, parse_host};
 use crate::client::model::access::NamePattern;
 use crate::client::model::limits::REMOTES_MAX;
 use crate::failure::Failure;
-use crate::input::encoding;
 
-const FILE_BYTES_MAX: u64 = 1 << 20;
 const CERTIFICATE_DAYS_DEFAULT: u64 = 730;
 const CERTIFICATE_DAYS_MAX: u64 = 36_500;
 const EXAMPLE: &str = "each region has a line such as [regions.eu], followed by nodes = [\"eu1\", \"eu2\", \"eu3\"]";
@@ -98,16 +97,7 @@ pub(super) struct Source {
 
 impl Source {
     fn read(path: &Path) -> io::Result<Self> {
-        let mut bytes = Vec::new();
-        // Like JSON, TOML starts with an ASCII character, which reveals the encoding.
-        let input = encoding::json(Box::new(BufReader::new(std::fs::File::open(path)?)))?;
-        if input.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
-            return Err(io::Error::other("the file is larger than 1 MiB"));
-        }
-        // Comments may be in a legacy encoding.
-        let text = String::from_utf8_lossy(&bytes)
-            .replace("\r\n", "\n")
-            .replace('\r', "\n");
+        let text = text::read(path)?.replace("\r\n", "\n").replace('\r', "\n");
         Ok(Self {
             path: path.to_owned(),
             text,

@@ -85,7 +85,7 @@ impl DeployArgs {
             let own_key = Path::new("admin-keys").join(&region.name);
             // Any earlier key may have been revoked.
             if !in_use && !previous.is_empty() {
-                directory.write(&own_key, &format!("{}\n", ApiKey::generate().expose()))?;
+                directory.write(&own_key, format!("{}\n", ApiKey::generate().expose()).as_bytes())?;
                 output::status(format!(
                     "the admin key of {} is {}",
                     region.name,
@@ -136,7 +136,7 @@ struct Update<'a> {
 }
 
 impl Generator {
-    fn write_node<'a>(&self, region: &Region, node: &'a Node, token: &str) -> Result<Update<'a>, Failure> {
+    fn write_node<'a>(&self, region: &Region, node: &'a Node, token: &[u8]) -> Result<Update<'a>, Failure> {
         let (directory, dir) = (&self.directory, node_dir(&node.name));
         let key_text = match directory.read(&dir.join(NODE_KEY_FILE))? {
             Some(text) => text,
@@ -162,21 +162,24 @@ impl Generator {
             expiry: self.authority.expiry(&certificate),
         };
         let mut files = vec![
-            (CERTIFICATE_FILE, self.authority.trusted.clone()),
-            (NODE_KEY_FILE, key_text),
-            (NODE_CERTIFICATE_FILE, certificate),
+            (CERTIFICATE_FILE, self.authority.trusted.clone().into_bytes()),
+            (NODE_KEY_FILE, key_text.into()),
+            (NODE_CERTIFICATE_FILE, certificate.into()),
             (TOKEN_FILE, token.to_owned()),
         ];
         // The operator deletes a node's copy of the key once the cluster has formed.
         let was_deleted = self.previous.get(&node.name).is_some_and(Config::bootstraps)
             && directory.read(&dir.join(ADMIN_KEY_FILE))?.is_none();
         if node.bootstraps && !was_deleted {
-            files.push((ADMIN_KEY_FILE, format!("{}\n", self.admin_keys[&region.name].expose())));
+            files.push((
+                ADMIN_KEY_FILE,
+                format!("{}\n", self.admin_keys[&region.name].expose()).into(),
+            ));
         }
         // The configuration is written last, because it marks the directory as complete.
-        files.push((CONFIG_FILE, self.current[&node.name].to_toml()));
-        for (name, text) in files {
-            if directory.write(&dir.join(name), &text)? {
+        files.push((CONFIG_FILE, self.current[&node.name].to_toml().into()));
+        for (name, contents) in files {
+            if directory.write(&dir.join(name), &contents)? {
                 update.files.push(name);
             }
         }
@@ -271,7 +274,10 @@ impl Generator {
         }
         for Region { name, tier, .. } in &self.deployment.regions {
             let Some(tier) = tier else { continue };
-            let access = if tier.starts_with("s3://") {
+            let access = if matches!(
+                mainstem_backup::location(tier),
+                Ok(mainstem_backup::Location::S3 { .. })
+            ) {
                 format!("the AWS_* variables (with systemd, from {CONFIG_DIR}/environment)")
             } else {
                 "the shared directory mounted".to_owned()

@@ -1,13 +1,15 @@
 //! `mainstem import kafka`.
 
+use std::cell::RefCell;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use mainstem_client::current::Client;
+use mainstem_client::Client;
 use mainstem_import::Options;
-use mainstem_import::kafka::{Error, Login, Mechanism, Outcome, Progress, Source, SourceOptions, import};
+use mainstem_import::kafka::{Error, Event, Login, Mechanism, Outcome, Source, SourceOptions, import};
+use mainstem_protocol::text;
 
-use super::{STOP, import_each};
+use super::{Report, STOP};
 use crate::failure::{Exit, Failure};
 use crate::output;
 use crate::units::show_count;
@@ -81,12 +83,8 @@ impl SourceArgs {
             let missing = || Failure::usage(format!("--from-user needs --from-password-file or {PASSWORD_VARIABLE}"));
             return std::env::var(PASSWORD_VARIABLE).map_err(|_| missing());
         };
-        let text =
-            std::fs::read_to_string(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
-        Ok(text
-            .trim_start_matches('\u{feff}')
-            .trim_end_matches(['\r', '\n'])
-            .to_owned())
+        let text = text::read(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
+        Ok(text.trim_end_matches(['\r', '\n']).to_owned())
     }
 
     async fn connect(self) -> Result<Source, Failure> {
@@ -130,21 +128,22 @@ impl KafkaArgs {
         options.trim = self.trim;
         options.dry_run = self.dry_run;
         options.drop_settings = self.drop_setting;
-        options.streams.clone_from(&names);
+        options.streams = names;
         let hint = options
             .dry_run
             .then_some("change these topics in Kafka, omit a setting with --drop-setting, or pass --replicas");
-        import_each("topics", &names, hint, async |name| {
-            let on_progress = |at: Progress| {
-                output::status(format!(
-                    "{name}: read {} of {} offsets",
-                    show_count(at.copied),
-                    show_count(at.total)
-                ));
-            };
-            Ok(describe(import(client, &source, name, &options, on_progress).await?))
-        })
-        .await
+        let report = RefCell::new(Report::default());
+        let on_event = |name: &str, event| match event {
+            Event::Progress(at) => {
+                let (copied, total) = (show_count(at.copied), show_count(at.total));
+                output::status(format!("{name}: read {copied} of {total} offsets"));
+            }
+            Event::Ended(result) => report
+                .borrow_mut()
+                .add(name, result.map(describe).map_err(Failure::from)),
+        };
+        import(client, &source, &options, on_event).await?;
+        report.take().finish("topics", hint)
     }
 }
 
@@ -153,7 +152,7 @@ fn describe(outcome: Outcome) -> String {
         Outcome::Supported { records, groups } => {
             format!("can be imported (records: {}, groups: {groups})", show_count(records))
         }
-        Outcome::AlreadyImported => "was imported earlier; neither records nor later commits were copied".to_owned(),
+        Outcome::AlreadyImported => "was imported earlier; nothing was copied".to_owned(),
         Outcome::Copied => "copied; unavailable until a run without --no-finish".to_owned(),
         Outcome::Imported { partitions, groups } => format!("imported (partitions: {partitions}, groups: {groups})"),
         other => format!("{other:?}"),
@@ -170,6 +169,13 @@ impl From<Error> for Failure {
             Error::UnknownTopic => Failure::new(Exit::NotFound, message),
             Error::AlreadyFinished => Failure::new(Exit::Failed, message)
                 .hint("a finished import cannot catch up; remove the imported stream, and import it again"),
+            Error::GroupDiffers(_) => Failure::new(Exit::Failed, message).hint(
+                "stop the group, and set its offsets with kafka-consumer-groups.sh --reset-offsets; or remove the imported \
+                 stream, and import it again",
+            ),
+            Error::Certificate(..) => Failure::new(Exit::Failed, message).hint(
+                "the certificate must name the broker's address; pass it or the CA that signed it with --from-ca",
+            ),
             Error::InUse(_) => Failure::new(Exit::Failed, message).hint(STOP),
             Error::Source(_) | Error::Unsupported(_) | _ => Failure::new(Exit::Failed, message),
         }

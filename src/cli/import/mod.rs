@@ -43,33 +43,45 @@ impl ImportArgs {
     }
 }
 
-/// Imports each name, even if others fail, and prints the results. `dry_run_hint` is set in a dry run.
-async fn import_each(
-    kind: &str,
-    names: &[String],
-    dry_run_hint: Option<&str>,
-    import: impl AsyncFn(&str) -> Result<String, Failure>,
-) -> Result<(), Failure> {
-    let mut failed = Vec::new();
-    for name in names {
-        match import(name).await {
-            Ok(outcome) => output::line(format!("{name}: {outcome}"))?,
+/// Prints the result of each stream or topic, and remembers the failures.
+#[derive(Default)]
+struct Report {
+    count: usize,
+    failed: Vec<String>,
+    /// The first error of the standard output.
+    output_failure: Option<Failure>,
+}
+
+impl Report {
+    fn add(&mut self, name: &str, result: Result<String, Failure>) {
+        self.count += 1;
+        match result {
+            Ok(outcome) => {
+                if let Err(failure) = output::line(format!("{name}: {outcome}")) {
+                    self.output_failure.get_or_insert(failure);
+                }
+            }
             Err(failure) => {
                 failure.context(name).print();
-                failed.push(name.as_str());
+                self.failed.push(name.to_owned());
             }
         }
     }
-    if failed.is_empty() {
-        return Ok(());
+
+    /// `dry_run_hint` is set in a dry run.
+    fn finish(mut self, kind: &str, dry_run_hint: Option<&str>) -> Result<(), Failure> {
+        if self.failed.is_empty() {
+            return self.output_failure.map_or(Ok(()), Err);
+        }
+        self.failed.sort();
+        let message = format!(
+            "{} of {} {kind} failed: {}",
+            self.failed.len(),
+            self.count,
+            self.failed.join(", ")
+        );
+        let hint =
+            dry_run_hint.unwrap_or("an unfinished stream stays unavailable until you resume its import or remove it");
+        Err(Failure::new(Exit::Failed, message).hint(hint))
     }
-    let message = format!(
-        "{} of {} {kind} failed: {}",
-        failed.len(),
-        names.len(),
-        failed.join(", ")
-    );
-    let hint = dry_run_hint
-        .unwrap_or("if a stream was created, it stays unavailable until you resume its import or remove it");
-    Err(Failure::new(Exit::Failed, message).hint(hint))
 }

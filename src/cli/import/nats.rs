@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use mainstem_client::current::Client;
+use mainstem_client::Client;
 use mainstem_import::{DROPPABLE_SETTINGS, Error, Options, Outcome, Progress, Source, SourceOptions, import};
 
-use super::{STOP, import_each};
+use super::{Report, STOP};
 use crate::failure::{Exit, Failure};
 use crate::output;
 use crate::units::show_count;
@@ -88,17 +88,17 @@ impl NatsArgs {
         let hint = options
             .dry_run
             .then_some("change or delete these items in NATS, or omit a setting with --drop-setting");
-        import_each("streams", &names, hint, async |name| {
+        let mut report = Report::default();
+        for name in &names {
             let on_progress = |at: Progress| {
                 let (sequence, last) = (show_count(at.sequence), show_count(at.last_sequence));
                 output::status(format!("{name}: at sequence {sequence} of {last}"));
             };
             let on_warning = |warning: String| output::warning(format!("{name}: {warning}"));
-            Ok(describe(
-                import(client, &source, name, &options, on_progress, on_warning).await?,
-            ))
-        })
-        .await
+            let result = import(client, &source, name, &options, on_progress, on_warning).await;
+            report.add(name, result.map(describe).map_err(Failure::from));
+        }
+        report.finish("streams", hint)
     }
 }
 

@@ -26,6 +26,8 @@ pub(crate) struct Parsed {
     pub(crate) has_subject: bool,
     /// The line has neither a payload nor headers, which is probably a mistake.
     pub(crate) has_no_content: bool,
+    /// The payload is the JSON value `null`.
+    pub(crate) has_null_payload: bool,
     /// The line has a `sequence` field, which means that a command such as `sub --jsonl` exported it.
     pub(crate) is_exported: bool,
 }
@@ -194,6 +196,9 @@ pub(crate) fn parse_json(line: &[u8], defaults: &Defaults<'_>) -> Result<Parsed,
             line[at]
         )
     })?;
+    if line.contains('\0') {
+        return Err("the line has NUL bytes; save the input as UTF-8, or as UTF-16 with a byte order mark".to_owned());
+    }
     if line.trim_start().starts_with('[') {
         // serde would otherwise accept an array as the struct's fields in order.
         return Err(
@@ -201,6 +206,7 @@ pub(crate) fn parse_json(line: &[u8], defaults: &Defaults<'_>) -> Result<Parsed,
         );
     }
     let parsed: Line<'_> = serde_json::from_str(line).map_err(|e| explain(&e))?;
+    let has_null_payload = parsed.payload.is_some_and(|payload| payload.get() == "null");
     let payload = parsed
         .payload
         .map(payload)
@@ -223,6 +229,7 @@ pub(crate) fn parse_json(line: &[u8], defaults: &Defaults<'_>) -> Result<Parsed,
     Ok(Parsed {
         has_subject: subject.is_some(),
         has_no_content: payload.is_none() && headers.is_empty(),
+        has_null_payload,
         is_exported: parsed.sequence.is_some(),
         message: Message {
             subject: subject.unwrap_or_else(|| defaults.subject.to_owned()),
@@ -336,6 +343,7 @@ mod tests {
         for (bad, why) in [
             ("", "EOF"),
             ("1", "expected struct"),
+            ("{\0}\0", "UTF-16"),
             (r#"{"paylod": "x"}"#, "without --jsonl"),
             (r#"{"payload": "x", "payload_base64": "eA=="}"#, "both"),
             (r#"{"key_base64": "!"}"#, "not base64"),

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::Args;
-use mainstem_protocol::feature::Feature;
 use serde::Serialize;
 
 use super::failure;
@@ -212,11 +211,7 @@ impl EditArgs {
         }
         if let Some(ttl) = self.marker_ttl {
             config = config.marker_ttl(ttl);
-            // Make delete markers expire only from cluster version 3 on. In earlier versions, the key's previous value
-            // would reappear when its delete marker expired.
-            if !expires_delete_markers(&spec)
-                && Feature::MarkerExpiry.is_active(client.server_info().await?.cluster_version)
-            {
+            if !expires_delete_markers(&spec) {
                 for (key, value) in &spec.metadata {
                     config = config.metadata(key, value);
                 }

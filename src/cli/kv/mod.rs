@@ -2,7 +2,7 @@
 
 mod bucket;
 
-use std::io::{self, IsTerminal as _, Read as _};
+use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -15,6 +15,7 @@ use super::failure::{Exit, Failure};
 use super::output::{self, Format, FormatArg, printable};
 use super::subscribe::ConsistencyArg;
 use super::units::{self, show_time_us};
+use crate::client::model::limits::MESSAGE_BYTES_MAX;
 use crate::client::model::micros;
 use crate::client::{BucketName, Client, ClientError, Entry, WatchEvent, WatchFrom, reason};
 
@@ -107,13 +108,13 @@ enum KvCommand {
     },
     /// Change the settings of a bucket
     Edit(EditArgs),
-    /// List buckets, or the keys of a bucket
-    #[command(visible_alias = "list")]
+    /// List buckets
+    #[command(visible_alias = "list", mut_arg("consistency", |flag| flag.hide(true)))]
     Ls {
-        /// Bucket whose keys to list
+        /// Makes the command an alias of `kv keys`
+        #[arg(hide = true)]
         bucket: Option<String>,
-        /// List only keys that match this filter, e.g. `shop.*`
-        #[arg(default_value = ">")]
+        #[arg(default_value = ">", hide = true)]
         filter: String,
         #[command(flatten)]
         consistency: ConsistencyArg,
@@ -137,7 +138,8 @@ enum KvCommand {
     /// Set a value and print its revision
     #[command(visible_alias = "set")]
     Put(PutArgs),
-    /// Set a value if the key is at the given revision, and print the new revision
+    /// Alias of `mainstem kv put --revision`
+    #[command(hide = true)]
     Update {
         #[command(flatten)]
         which: KeyRef,
@@ -258,10 +260,11 @@ async fn list_keys(client: &Client, bucket: &str, filter: &str, format: FormatAr
     print_names(keys.map_err(|error| failure(bucket, error))?, format)
 }
 
-async fn remove_key(client: &Client, which: KeyRef, purge: bool) -> Result<(), Failure> {
+async fn remove_key(client: &Client, which: KeyRef, purge: bool, yes: bool) -> Result<(), Failure> {
     let (bucket, key) = (client.bucket(&which.bucket), &which.key);
     let failed = |error| failure(&which.bucket, error);
     if purge {
+        confirm(yes, &format!("Permanently delete key {key} and its history?"))?;
         // A key that was removed earlier may still have a history.
         bucket.purge(key).await.map_err(failed)?;
     } else {
@@ -341,8 +344,11 @@ fn read_value(key: &str) -> Result<Vec<u8>, Failure> {
     if io::stdin().is_terminal() {
         output::status(format!("type the value of {key}, then press Ctrl-D; Ctrl-C cancels"));
     }
-    let mut value = Vec::new();
-    io::stdin().lock().read_to_end(&mut value)?;
+    let value = mainstem_protocol::text::bounded(io::stdin(), MESSAGE_BYTES_MAX).map_err(|error| {
+        Failure::usage(format!(
+            "cannot read the value of {key} from the standard input: {error}"
+        ))
+    })?;
     if value.is_empty() {
         let why = format!("the standard input is empty, so {key} was not changed");
         return Err(Failure::usage(why).hint("to store an empty value, pass '' as the value"));
@@ -435,8 +441,8 @@ impl KvArgs {
                 bucket,
                 key: Some(key),
                 purge,
-                ..
-            } => remove_key(&client, KeyRef { bucket, key }, purge).await,
+                yes,
+            } => remove_key(&client, KeyRef { bucket, key }, purge, yes).await,
             KvCommand::Rm {
                 bucket, key: None, yes, ..
             } => {
@@ -449,10 +455,7 @@ impl KvArgs {
                 deleted.map_err(|error| failure(&bucket, error))?;
                 output::line(format!("{mirror_of}bucket {bucket} is removed"))
             }
-            KvCommand::Purge { which, yes } => {
-                confirm(yes, &format!("Permanently delete key {} and its history?", which.key))?;
-                remove_key(&client, which, true).await
-            }
+            KvCommand::Purge { which, yes } => remove_key(&client, which, true, yes).await,
             KvCommand::Compact { bucket, yes } => {
                 confirm(
                     yes,

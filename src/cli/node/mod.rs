@@ -12,7 +12,7 @@ use super::output::{self, Format, FormatArg};
 use crate::client::Client;
 use crate::client::proto::{Node, NodeState};
 
-/// List, drain and remove nodes
+/// Drain and remove nodes; `mainstem cluster nodes` lists them
 #[derive(Debug, Args)]
 pub struct NodeArgs {
     #[command(subcommand)]
@@ -23,8 +23,8 @@ pub struct NodeArgs {
 
 #[derive(Debug, Subcommand)]
 enum NodeCommand {
-    /// List nodes with their replica and leader counts
-    #[command(visible_alias = "list")]
+    /// Alias of `mainstem cluster nodes`
+    #[command(hide = true, alias = "list")]
     Ls(NodesArgs),
     /// Move all leaders and replicas off a node, and show the progress
     Drain(drain::DrainArgs),

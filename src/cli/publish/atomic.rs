@@ -7,6 +7,7 @@ use tokio::task::spawn_blocking;
 
 use super::checks::Checks;
 use super::{PubArgs, Templates};
+use crate::client::model::limits::{GRPC_MESSAGE_BYTES_MAX, MIB};
 use crate::client::{Client, Expectations, Message};
 use crate::failure::{Exit, Failure};
 use crate::input::encoding::Input;
@@ -23,6 +24,14 @@ pub(super) fn expectation(text: &str) -> Result<(String, u64), String> {
     parts
         .and_then(|(subject, sequence)| Some((subject.to_owned(), sequence.parse().ok()?)))
         .ok_or_else(|| format!("expected SUBJECT=SEQ, got `{text}`"))
+}
+
+/// Returns the bytes in the fields of a message.
+fn size(message: &Message) -> usize {
+    let headers = message.headers.iter().map(|(name, value)| name.len() + value.len());
+    let key = message.key.as_ref().map_or(0, |key| key.len());
+    let id = message.message_id.as_ref().map_or(0, String::len);
+    message.subject.len() + message.payload.len() + key + id + headers.sum::<usize>()
 }
 
 impl PubArgs {
@@ -77,7 +86,7 @@ impl PubArgs {
         };
         let mut records = Records::new(input, separator);
         let mut templates = Templates::from_args(self);
-        let mut messages = Vec::new();
+        let (mut messages, mut bytes) = (Vec::new(), 0);
         loop {
             let record = records
                 .next()
@@ -101,7 +110,7 @@ impl PubArgs {
                     .map_err(|failure| failure.context(format!("record {n}")))?;
                 checks.note_schedule(n, defaults.subject, self.target());
             }
-            messages.push(if self.jsonl {
+            let message = if self.jsonl {
                 checks
                     .parse(n, record, &defaults)
                     .map_err(|e| Failure::usage(format!("record {n}: {e}")))?
@@ -114,7 +123,16 @@ impl PubArgs {
                     headers: self.header.iter().map(|(n, v)| (n.clone(), v.clone().into())).collect(),
                     event_time_us: None,
                 }
-            });
+            };
+            bytes += size(&message);
+            if bytes > GRPC_MESSAGE_BYTES_MAX {
+                let what = format!(
+                    "the messages exceed {} MiB, which is the limit of a request",
+                    GRPC_MESSAGE_BYTES_MAX / MIB
+                );
+                return Err(Failure::usage(what).hint("split the input, or omit --atomic"));
+            }
+            messages.push(message);
         }
     }
 }

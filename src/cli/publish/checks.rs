@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use super::{PubArgs, RecordSeparator};
 use crate::annotations::headers_of;
+use crate::client::model::instruction::KV_OPERATION;
 use crate::client::model::schedule::TARGET;
 use crate::client::model::subject::{texts_overlap, validate_subject};
 use crate::client::proto::StreamSpec;
@@ -124,6 +125,13 @@ impl Checks {
     pub(super) fn parse(&mut self, record: u64, line: &[u8], defaults: &Defaults<'_>) -> Result<Message, String> {
         let parsed = parse_json(line, defaults)?;
         let mut message = parsed.message;
+        // As in Kafka, a null value deletes its key.
+        if parsed.has_null_payload && self.spec.as_ref().is_some_and(|spec| spec.compact_after_us.is_some()) {
+            message.payload.clear();
+            if !message.headers.iter().any(|(name, _)| name == KV_OPERATION) {
+                message = message.with_header(KV_OPERATION, "DEL");
+            }
+        }
         if parsed.has_no_content && !self.quiet && !std::mem::replace(&mut self.reported_empty, true) {
             output::warning(format!(
                 "record {record} has no `payload`; it and any others without one are stored as empty messages"
@@ -206,5 +214,33 @@ impl Checks {
         let prefixes = spec.subjects.iter().filter_map(|filter| filter.strip_suffix(".>"));
         let mut prefixes = std::iter::once(spec.name.as_str()).chain(prefixes.filter(|prefix| !prefix.contains('*')));
         prefixes.find_map(|prefix| Some(format!("{prefix}.{subject}")).filter(|subject| self.accepts(subject)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn null_payload_is_a_delete_marker_in_a_compacted_stream() {
+        let parse = |compact_after_us, payload: &str| {
+            let mut checks = Checks {
+                spec: Some(StreamSpec {
+                    compact_after_us,
+                    ..StreamSpec::default()
+                }),
+                ..Checks::default()
+            };
+            let line = format!(r#"{{"key": "a", "payload": {payload} }}"#);
+            let message = checks.parse(1, line.as_bytes(), &Defaults::default()).unwrap();
+            (message.payload, message.headers)
+        };
+        assert_eq!(
+            parse(Some(1), "null"),
+            ("".into(), vec![(KV_OPERATION.into(), "DEL".into())])
+        );
+        assert_eq!(parse(Some(1), r#""null""#), ("null".into(), vec![]));
+        assert_eq!(parse(None, "null"), ("null".into(), vec![]));
     }
 }

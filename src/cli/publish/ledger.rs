@@ -481,15 +481,10 @@ mod tests {
     }
 
     fn error(retry: RetryClass) -> ClientError {
-        let error = mainstem_client::ClientError {
-            reason: "STREAM_FULL".into(),
-            retry,
-            message: "the stream is full".into(),
-            leader: None,
-            actual: None,
-            code: tonic::Code::ResourceExhausted,
-        };
-        error.into()
+        let mut error = ClientError::from(tonic::Status::resource_exhausted(""));
+        (error.reason, error.retry) = ("STREAM_FULL".into(), retry);
+        error.message = "the stream is full".into();
+        error
     }
 
     #[test]

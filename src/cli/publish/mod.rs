@@ -107,7 +107,7 @@ pub struct PubArgs {
     /// Parse each line as a JSON message with subject, payload or payload_base64, key, message_id, event_time_us and
     /// headers. Missing fields default to --subject, --key, --msg-id and --header. Accepts the output of `sub`,
     /// `consume` and `consumer dlq ls`; an exported message whose subject belongs to another stream is stored under
-    /// --subject, or else under STREAM.SUBJECT
+    /// --subject, or else under STREAM.SUBJECT. In a compacted stream, a `null` payload is a delete marker
     #[arg(long, conflicts_with_all = ["record_separator", "delimiter"])]
     jsonl: bool,
 
@@ -242,7 +242,6 @@ impl PubArgs {
 
     async fn publish(self, client: &Client) -> Result<(), Failure> {
         self.check_schedule_name()?;
-        self.check_start_time(client).await?;
         let checks = Checks::new(&self, client).await?;
         match &self.message {
             _ if self.atomic => Arc::new(self).publish_atomic(client, checks).await,

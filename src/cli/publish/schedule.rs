@@ -3,12 +3,11 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
-use mainstem_protocol::feature::Feature;
 
 use super::PubArgs;
+use crate::client::Message;
 use crate::client::model::schedule;
-use crate::client::{Client, Message};
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 use crate::scheduled::now_us;
 use crate::{output, units};
 
@@ -138,17 +137,6 @@ impl PubArgs {
             }
             Some(_) | None => Ok(()),
         }
-    }
-
-    /// Rejects `--every` with a start time if the cluster version is below 3. Older nodes ignore the start time and
-    /// count the intervals from the publish.
-    pub(super) async fn check_start_time(&self, client: &Client) -> Result<(), Failure> {
-        let has_start = self.timed.every.is_some() && (self.timed.at.is_some() || self.timed.delay.is_some());
-        if has_start && !Feature::ScheduleStart.is_active(client.server_info().await?.cluster_version) {
-            let failure = Failure::new(Exit::Failed, "--every with --at or --delay requires cluster version 3");
-            return Err(failure.hint("upgrade every node; `mainstem cluster upgrade` shows the active version"));
-        }
-        Ok(())
     }
 
     /// Fails if all messages of the input would name the same schedule and so replace each other.

@@ -1,13 +1,13 @@
 //! Opens the input of `mainstem pub`, and decides how to split it into records.
 
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _};
+use std::io::{self, BufRead as _, BufReader, IsTerminal as _};
 use std::path::Path;
 
 use super::{PubArgs, RecordSeparator};
 use crate::failure::Failure;
 use crate::input::Separator;
-use crate::input::encoding::{self, Encoding, Input};
+use crate::input::encoding::{self, Input};
 use crate::output;
 
 /// The number of bytes at the start of the input that are inspected.
@@ -48,7 +48,7 @@ impl PubArgs {
     /// Checks that the input can be split, and returns it with its record separator.
     pub(super) fn separated(&self, mut input: Input) -> Result<(Input, Separator), Failure> {
         if self.jsonl {
-            return Ok((encoding::json(input)?, Separator::AnyLine));
+            return Ok((encoding::to_utf8(input)?, Separator::AnyLine));
         }
         if let Some(bytes) = &self.delimiter {
             return Ok((input, Separator::Bytes(bytes.clone())));
@@ -56,24 +56,20 @@ impl PubArgs {
         let sample = input.fill_buf()?;
         let sample = &sample[..sample.len().min(SAMPLE_BYTES)];
         let (is_binary, is_document) = (sample.contains(&0), is_multiline_json(sample));
-        let (encoding, mut input) = encoding::detect_text(input)?;
-        if let Encoding::Utf16 { big_endian, bom_len } = encoding {
-            let name = match (bom_len, big_endian) {
-                (0, false) => "UTF-16LE",
-                (0, true) => "UTF-16BE",
-                _ => "UTF-16",
-            };
+        // The byte order mark belongs to the file, not to its first message.
+        let (encoding, input) = encoding::strip_mark(input)?;
+        if encoding != encoding_rs::UTF_8 {
             let why = "the input is UTF-16, which cannot be split into lines by bytes";
-            return Err(Failure::usage(why).hint(format!(
-                "convert it with `iconv -f {name} -t UTF-8`, or pass --delimiter '' to publish it unchanged as one \
-                 message"
-            )));
+            return Err(Failure::usage(why).hint(
+                "convert it with `iconv -f UTF-16 -t UTF-8`, or pass --delimiter '' to publish it unchanged as one \
+                 message",
+            ));
         }
         if is_binary {
             let why = "the input is binary (it contains NUL bytes), so splitting it into lines would corrupt it";
             return Err(Failure::usage(why).hint(
-                "decompress it first if it is compressed text; --delimiter '' publishes it as one message, and \
-                 --delimiter '\\n' or '\\0' splits it at that byte",
+                "decompress compressed text first, and convert UTF-16 with `iconv`; --delimiter '' publishes it as one \
+                 message, and --delimiter '\\n' or '\\0' splits it at that byte",
             ));
         }
         if is_document && self.record_separator == RecordSeparator::Newline {
@@ -82,10 +78,6 @@ impl PubArgs {
                 "--delimiter '' publishes it as one message, `jq -c` prints one document per line, and \
                  --delimiter '\\n' splits it anyway",
             ));
-        }
-        if let Encoding::Utf8(bom_len @ 1..) = encoding {
-            // The byte order mark belongs to the file, not to its first message.
-            input.read_exact(&mut [0; 3][..bom_len])?;
         }
         Ok(match self.record_separator {
             RecordSeparator::Newline => (input, Separator::Line),

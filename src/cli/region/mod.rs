@@ -20,16 +20,13 @@ use super::output::{self, Format, FormatArg};
 use super::units;
 use crate::client::Client;
 use crate::client::proto::{
-    GetProtectionResponse, GetRegionStatusRequest, ProtectRegionRequest, RegionStatus, RegionStream, RegionStreamState,
-    UnprotectRegionRequest,
+    GetRegionStatusRequest, ProtectRegionRequest, RegionStatus, RegionStream, RegionStreamState, UnprotectRegionRequest,
 };
 
 /// Interval at which the status is polled while a command waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which a waiting command prints its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// Time within which a cluster that does not report it has normally received a policy.
-const POLICY_DELAY: Duration = Duration::from_secs(3);
 
 /// Protect all streams of a linked cluster, and fail them over together
 ///
@@ -190,14 +187,6 @@ fn display_name(stream: &RegionStream) -> String {
     qualified_name(&stream.namespace, &stream.name)
 }
 
-/// Returns how a linked cluster protects this cluster. Servers of earlier releases report nothing.
-async fn protection(client: &Client, cluster: &str) -> Result<GetProtectionResponse, Failure> {
-    match client.protection(cluster).await {
-        Err(error) if error.may_be_unknown_method() => Ok(GetProtectionResponse::default()),
-        result => Ok(result?),
-    }
-}
-
 /// Returns the status of the one cluster that `request` names.
 async fn fetch(client: &Client, request: &GetRegionStatusRequest) -> Result<RegionStatus, Failure> {
     let region = client.region_status(request.clone()).await?.regions.pop();
@@ -225,10 +214,7 @@ async fn protect(client: &Client, namespace: &str, args: ProtectArgs) -> Result<
         ..ProtectRegionRequest::default()
     };
     let is_mirrored = request.mirrored == Some(true);
-    if client.protect_region(request).await?.mirrored_patterns.is_empty() && is_mirrored {
-        let message = "the policy was stored without --durability, which needs cluster version 5";
-        return Err(Failure::new(Exit::Unhealthy, message));
-    }
+    client.protect_region(request).await?;
     // A stream is not protected until the writer's acks wait for this cluster.
     let unraised = |region: &RegionStatus| {
         let mirrors = region.streams.iter().filter(|stream| {
@@ -252,9 +238,7 @@ async fn protect(client: &Client, namespace: &str, args: ProtectArgs) -> Result<
         let pending = status::count(&region, RegionStreamState::Pending) + unraised(&region);
         // Only a later listing has all streams that were created without the level.
         let is_done = is_enforced && pending == 0;
-        is_enforced |= region
-            .enforces_durability
-            .unwrap_or_else(|| started.elapsed() >= POLICY_DELAY);
+        is_enforced |= region.enforces_durability == Some(true);
         if is_done || !region.problem.is_empty() || started.elapsed() >= args.wait {
             break region;
         }
@@ -279,13 +263,13 @@ async fn protect(client: &Client, namespace: &str, args: ProtectArgs) -> Result<
         )
     } else if unraised(&region) > 0 {
         format!(
-            "the acks of {} do not wait for this cluster yet, which needs a current mirror, cluster version 5 and the right `take-over` in {}",
+            "the acks of {} do not wait for this cluster yet, which needs a current mirror and the right `take-over` in {}",
             units::show_quantity(unraised(&region), "stream"),
             args.from
         )
     } else if !is_enforced {
         format!(
-            "{} does not enforce all of it. That needs cluster version 5 and the right `take-over` there, and no other region may \
+            "{} does not enforce all of it. That needs the right `take-over` there, and no other region may \
              require the level for the same streams",
             args.from
         )
@@ -340,10 +324,7 @@ impl RegionArgs {
                 if !response.silent_nodes.is_empty() {
                     output::status(format!("no response from {}", response.silent_nodes.join(", ")));
                 }
-                let requests = response
-                    .regions
-                    .iter()
-                    .map(|region| protection(&client, &region.cluster));
+                let requests = response.regions.iter().map(|region| client.protection(&region.cluster));
                 let protections = futures_util::future::try_join_all(requests).await?;
                 return status::print(&response.regions, &protections, all, format);
             }

@@ -105,8 +105,6 @@ struct RegionJson<'a> {
     policy: Option<PolicyJson<'a>>,
     listed_us: Option<u64>,
     problem: &'a str,
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    outdated_clusters: &'a [String],
     streams: Vec<StreamJson<'a>>,
     /// How the linked cluster protects this cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -147,7 +145,6 @@ fn region_json<'a>(region: &'a RegionStatus, protection: Option<&'a GetProtectio
         standby: protection.map(standby_json),
         cluster: &region.cluster,
         policy: region.policy.as_ref().map(policy_json),
-        outdated_clusters: &region.outdated_clusters,
         listed_us: region.listed_us,
         problem: &region.problem,
         streams: region.streams.iter().map(stream_json).collect(),
@@ -325,13 +322,6 @@ pub(super) fn print(
     for (at, region) in regions.iter().enumerate() {
         let protection = protections.get(at);
         print_region(region, protection.is_some_and(|theirs| theirs.policy.is_some()), all)?;
-        if !region.outdated_clusters.is_empty() {
-            output::warning(format!(
-                "upgrade {} to cluster version 6. Until then, a forced failover can lose keys that are being overwritten and \
-                 messages of new consumers, a rejoined mirror can be incomplete, and a change of the standby lowers the level",
-                region.outdated_clusters.join(" and ")
-            ));
-        }
         if let Some(protection) = protection {
             print_standby(&region.cluster, protection, all)?;
         }

@@ -208,10 +208,7 @@ async fn record(
     };
     for batch in streams.chunks(RECORD_BATCH) {
         request.streams = batch.iter().map(name_of).collect();
-        match client.record_failover(request.clone()).await {
-            Err(error) if error.may_be_unknown_method() => break,
-            result => result?,
-        }
+        client.record_failover(request.clone()).await?;
     }
     Ok(())
 }
@@ -556,7 +553,6 @@ pub(super) async fn run(
         confirm(args.yes, &format!("Move {streams} from {} to this cluster?", args.from))?;
     }
     let tasks = execute(client, client_in, selection, args, &mut region).await?;
-    // An earlier release reports no policy. It does not record failovers either, so its streams need the warning.
     let is_mutual_failback = selection.mode == Mode::Failback
         && region.policy.is_some()
         && client

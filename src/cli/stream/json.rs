@@ -29,6 +29,8 @@ pub(super) struct StreamJson {
     owners: Vec<serde_json::Value>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     retained_for: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    awaited_copies: Vec<String>,
     messages: u64,
     bytes: u64,
     shards: Vec<ShardJson>,
@@ -55,6 +57,7 @@ pub(super) fn stream_json(stream: &Stream) -> StreamJson {
             .map(|owner| serde_json::json!({ "setting": owner.setting, "user": owner.user, "paused": owner.paused }))
             .collect(),
         retained_for: stream.retained_for.clone(),
+        awaited_copies: stream.awaited_copies.clone(),
         messages,
         bytes,
         shards: stream.shards.iter().map(shard_json).collect(),

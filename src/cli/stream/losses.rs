@@ -107,7 +107,7 @@ async fn count(client: &Client, stream: &str, shard: &Shard, loss: Loss) -> Resu
         Loss::BeyondBytes(max) => Count::About(beyond_bytes(shard, max)),
         Loss::BeyondMessages(max) => Count::About(shard.messages.saturating_sub(max)),
         Loss::BeyondHistory(max) => Count::AtMost(shard.messages.saturating_sub(max.into())),
-        Loss::Compacted | Loss::Expired => Count::AtMost(shard.messages),
+        Loss::Scheduled | Loss::Compacted | Loss::Expired => Count::AtMost(shard.messages),
     })
 }
 

@@ -75,7 +75,7 @@ enum StreamCommand {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Show the leader, replicas and quorum of a stream's shards, or a summary of all streams
+    /// Summarize the replicas and quorum of every stream; `mainstem shard ls STREAM` shows single shards
     Report(report::ReportArgs),
     /// Change a stream's settings; omitted settings stay unchanged
     ///
@@ -89,6 +89,14 @@ enum StreamCommand {
     Adopt {
         /// Stream name
         name: String,
+    },
+    /// Make a restored queue stop waiting for its former copies, which deletes the acknowledged messages that it keeps
+    Release {
+        /// Stream name
+        name: String,
+        /// Do not ask for confirmation
+        #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
+        yes: bool,
     },
     /// Move a stream's subjects to a new stream with the same settings and consumers, but other shards
     ///
@@ -177,6 +185,16 @@ async fn mention_removed(client: &Client, name: &str) {
     }
 }
 
+/// Sends an update whose mask names an action instead of a setting, and shows the stream.
+async fn amend(client: &Client, name: String, action: &str) -> Result<(), Failure> {
+    let spec = StreamSpec {
+        name,
+        ..StreamSpec::default()
+    };
+    let stream = client.update_stream(spec, vec![action.to_owned()], None).await?;
+    output::data(show::describe(&stream).as_bytes())
+}
+
 impl StreamArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
@@ -212,13 +230,11 @@ impl StreamArgs {
                 }
                 Ok(())
             }
-            StreamCommand::Adopt { name } => {
-                let spec = StreamSpec {
-                    name,
-                    ..StreamSpec::default()
-                };
-                let stream = client.update_stream(spec, vec!["owner".to_owned()], None).await?;
-                output::data(show::describe(&stream).as_bytes())
+            StreamCommand::Adopt { name } => amend(&client, name, "owner").await,
+            StreamCommand::Release { name, yes } => {
+                let question = format!("Delete the acknowledged messages that {name} keeps for its former copies?");
+                confirm(yes, &question)?;
+                amend(&client, name, "awaited_copies").await
             }
             StreamCommand::Ls {
                 prefix,

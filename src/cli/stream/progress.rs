@@ -157,7 +157,7 @@ pub(super) async fn wait(client: &Client, spec: &StreamSpec, within: Option<Dura
             return Ok(());
         }
         let continues = format!(
-            "the change continues; `mainstem stream report {name}` and `mainstem cluster balance --dry-run` show its \
+            "the change continues; `mainstem shard ls {name}` and `mainstem cluster balance --dry-run` show its \
              progress"
         );
         match within {

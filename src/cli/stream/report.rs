@@ -6,15 +6,15 @@ use clap::Args;
 
 use crate::client::Client;
 use crate::client::proto::{GetReportResponse, GroupReport, ReplicaState, ShardReport};
-use crate::cluster::{quorum, shard_page, shards_json};
+use crate::cluster::{quorum, shards_json};
 use crate::failure::Failure;
 use crate::output::{self, Format, FormatArg, Table};
 use crate::units::{show_count, show_size};
 
-/// Show the leader, replicas and quorum of a stream's shards, or a summary of all streams
 #[derive(Debug, Args)]
 pub(super) struct ReportArgs {
-    /// Stream name [default: all streams]
+    /// Makes the command an alias of `shard ls STREAM`
+    #[arg(hide = true)]
     name: Option<String>,
     #[command(flatten)]
     format: FormatArg,
@@ -23,13 +23,13 @@ pub(super) struct ReportArgs {
 impl ReportArgs {
     /// Runs the command. Without a stream name, it reports all streams in `namespace`.
     pub(super) async fn run(self, client: &Client, namespace: &str) -> Result<(), Failure> {
-        let mut report = client.cluster_report(self.name.as_deref(), Vec::new()).await?;
-        if self.name.is_none() {
-            retain_namespace(&mut report, namespace);
+        if self.name.is_some() {
+            return crate::shard::list(client, self.name.as_deref(), self.format).await;
         }
+        let mut report = client.cluster_report(None, Vec::new()).await?;
+        retain_namespace(&mut report, namespace);
         match self.format.format {
             Format::Json => output::json(&shards_json(&report)),
-            Format::Table if self.name.is_some() => output::data(shard_page(&report).as_bytes()),
             Format::Table if report.shards.is_empty() => {
                 output::status("no streams; create one with `mainstem stream create NAME`");
                 Ok(())

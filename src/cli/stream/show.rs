@@ -217,6 +217,12 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
         };
         pairs.push(("owner", format!("{} owns {}{state}", owner.user, owner.setting)));
     }
+    if !stream.awaited_copies.is_empty() {
+        let names = stream.awaited_copies.join(", ");
+        let text =
+            format!("{names} from before the restore, until the source is added again or `mainstem stream release`");
+        pairs.push(("retained for", text));
+    }
     if !stream.retained_for.is_empty() {
         pairs.push((
             "retained for",
@@ -229,7 +235,7 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
     pairs
 }
 
-/// Describes how much of the message ID limit the fullest shard uses; `None` if the server does not report it.
+/// Describes how much of the message ID limit the fullest shard uses; `None` if no shard is reachable.
 fn message_ids_in_use(stream: &Stream) -> Option<String> {
     let shards = stream.shards.iter();
     let (used, limit) = shards.filter_map(|s| s.message_ids.zip(s.message_ids_max)).max()?;

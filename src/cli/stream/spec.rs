@@ -351,7 +351,7 @@ impl CreateArgs {
             .into(),
             counters: self.counters,
             transform: self.subject_transform,
-            // Send the default as 0, which is the only value that older servers accept.
+            // Send the default as 0, as the server stores it.
             first_sequence: if self.first_sequence == 1 {
                 0
             } else {

@@ -5,8 +5,11 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mainstem_protocol::feature::Feature;
+use mainstem_protocol::model::instruction::VIA;
 use mainstem_protocol::wire::jetstream_keys::CONFIG_KEY;
-use mainstem_protocol::wire::topics::{has_keyed_subjects, is_retired, key_prefix, retired_subject};
+use mainstem_protocol::wire::successor::{RETURN_SUBJECTS, SUCCESSOR_KEY, TAKE_SUBJECTS, is_unfinished};
+use mainstem_protocol::wire::topics::{IMPORTED_ENDS, has_keyed_subjects, is_retired, key_prefix, retired_subject};
 
 use super::spec::partitioning;
 use crate::client::proto::start_position::At;
@@ -17,11 +20,9 @@ use crate::failure::{Exit, Failure};
 use crate::output;
 use crate::units::{self, show_count};
 
-/// The metadata key whose value is the predecessor's ID and its subjects, separated by spaces.
-const MOVE_KEY: &str = "mainstem.successor-of";
 /// The metadata key of a successor that a later run is about to remove.
 const ABANDONED_KEY: &str = "mainstem.abandoned";
-/// Number of uncopied sequences at which the subjects are released.
+/// Number of uncopied sequences at which the subjects move.
 const SWITCH_BACKLOG_MAX: u64 = 1_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -60,6 +61,7 @@ fn obstacle(stream: &Stream, spec: &StreamSpec) -> Option<&'static str> {
     let obstacles = [
         (!stream.written_in.is_empty(), "another cluster writes it"),
         (BucketName::of_stream(&spec.name).is_some(), "it stores a bucket"),
+        (is_unfinished(spec), "it is an unfinished successor itself"),
         (spec.sealed, "it is sealed"),
         (spec.allow_rollup, "its rollups would not apply to the copies"),
         (spec.counters, "its counters would restart"),
@@ -94,6 +96,42 @@ async fn find_stray_key(client: &Client, spec: &StreamSpec) -> Result<Option<Str
     Ok(None)
 }
 
+/// A successor that an earlier run has left, and the subjects that it was to take over.
+struct Unfinished {
+    stream: Stream,
+    subjects: Vec<String>,
+}
+
+/// Returns whether a stream has a message that is no copy, and that its removal would therefore lose.
+async fn has_own_messages(client: &Client, name: &str) -> Result<bool, Failure> {
+    let mut reader = client.reader(name).from(Start::Beginning).stop_at_tail().open().await?;
+    while let Some(batch) = reader.next_batch().await? {
+        if batch.iter().any(|(_, message)| message.headers.get(VIA).is_none()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Lets a successor accept publishes, unless it has changed since the state `taken`.
+async fn go_live(successor: &Client, old_spec: &StreamSpec, taken: Stream) -> Result<(), Failure> {
+    let mut spec = taken.spec.unwrap_or_default();
+    spec.sources.clear();
+    spec.metadata.remove(SUCCESSOR_KEY);
+    spec.metadata.remove(ABANDONED_KEY);
+    spec.limits = old_spec.limits;
+    spec.delete_marker_ttl_us = old_spec.delete_marker_ttl_us;
+    let paths = [
+        "sources",
+        "limits.max_message_bytes",
+        "delete_marker_ttl_us",
+        "metadata",
+    ];
+    let paths = Vec::from(paths.map(str::to_owned));
+    successor.update_stream(spec, paths, Some(taken.revision)).await?;
+    Ok(())
+}
+
 impl SuccessorArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
         let (old_name, new_name) = (&self.name, &self.successor);
@@ -103,6 +141,11 @@ impl SuccessorArgs {
             return Err(Failure::usage(format!(
                 "stream {old_name} cannot have a successor: {why}"
             )));
+        }
+        let version = Feature::Successors.version();
+        if client.server_info().await?.cluster_version < version {
+            let message = format!("a successor needs cluster version {version}; see `mainstem cluster upgrade`");
+            return Err(Failure::new(Exit::Failed, message));
         }
         if old_spec.shards == 1 && self.spec(&old, &old_spec).shards > 1 {
             if old_spec.compact_by_key
@@ -125,25 +168,72 @@ impl SuccessorArgs {
             let question = format!("Move the subjects of stream {old_name} to a new stream {new_name}?");
             confirm(self.yes, &question)?;
         }
-        let old_spec = self.undo_earlier_run(client, &old.stream_id, old_spec).await?;
+        let old_spec = match self.find_unfinished(client, &old.stream_id).await? {
+            None => old_spec,
+            Some(earlier) if has_own_messages(client, new_name).await? => {
+                self.finish_lost_switch(client, &old_spec, earlier).await?;
+                return self.report();
+            }
+            Some(earlier) => self.undo_earlier_run(client, old_spec, earlier).await?,
+        };
         if is_retired(&old_spec) {
-            return Err(Failure::usage(format!("stream {old_name} already has a successor")));
+            let failure = Failure::usage(format!("stream {old_name} already has a successor"));
+            return Err(failure.hint(format!(
+                "if you have removed it, return the subjects with `mainstem stream edit {old_name} --subjects`"
+            )));
         }
         let created = client.create_stream(self.spec(&old, &old_spec)).await?.0;
-        let mut spec = created.spec.clone().unwrap_or_default();
-        spec.metadata.remove(MOVE_KEY);
-        spec.subjects.clone_from(&old_spec.subjects);
-        spec.limits = old_spec.limits;
-        self.switch(client, &old_spec, spec, &created)
-            .await
-            .map_err(|mut failure| {
-                failure.outcome =
-                    format!("the move is unfinished, and {old_name} may have released its subjects").into();
-                failure.hint("repeat the command")
-            })?;
+        self.switch(client, &old_spec, &created).await.map_err(|mut failure| {
+            failure.outcome =
+                format!("the move is unfinished, and publishes to the subjects of {old_name} may be waiting").into();
+            failure.hint("repeat the command")
+        })?;
+        self.report()
+    }
+
+    fn report(&self) -> Result<(), Failure> {
+        let (old_name, new_name) = (&self.name, &self.successor);
         output::line(format!(
             "{new_name} has the subjects and consumers of {old_name}; remove {old_name} once its consumers have finished"
         ))
+    }
+
+    /// Returns the successor that an earlier run has left, if the name is in use.
+    async fn find_unfinished(&self, client: &Client, old_id: &str) -> Result<Option<Unfinished>, Failure> {
+        let (old_name, new_name) = (&self.name, &self.successor);
+        let stream = match client.get_stream(new_name).await {
+            Err(error) if error.is_not_found() => return Ok(None),
+            found => found?,
+        };
+        let recorded = stream.spec.as_ref().and_then(|spec| spec.metadata.get(SUCCESSOR_KEY));
+        let Some(subjects) = recorded.and_then(|recorded| recorded.strip_prefix(&format!("{old_id} "))) else {
+            let message = format!("stream {new_name} exists, and is not an unfinished successor of {old_name}");
+            return Err(Failure::new(Exit::Failed, message));
+        };
+        let subjects = subjects.split(' ').map(str::to_owned).collect();
+        Ok(Some(Unfinished { stream, subjects }))
+    }
+
+    /// Makes a successor live again. It was live before a forced promotion or a rescue lost that change.
+    async fn finish_lost_switch(
+        &self,
+        client: &Client,
+        old_spec: &StreamSpec,
+        earlier: Unfinished,
+    ) -> Result<(), Failure> {
+        let successor = client.meaning(&earlier.stream);
+        let mut spec = earlier.stream.spec.unwrap_or_default();
+        let copies = !spec.sources.is_empty();
+        let taken = if is_retired(old_spec) && is_retired(&spec) {
+            spec.subjects = earlier.subjects;
+            successor.update_stream(spec, vec!["subjects".into()], None).await?
+        } else {
+            self.move_subjects(&successor, TAKE_SUBJECTS, None).await?
+        };
+        if copies {
+            self.await_copy(client, 0).await?;
+        }
+        go_live(&successor, old_spec, taken).await
     }
 
     /// Returns its subjects to the old stream, and removes an unfinished successor. The copy could have skipped messages, and
@@ -151,24 +241,13 @@ impl SuccessorArgs {
     async fn undo_earlier_run(
         &self,
         client: &Client,
-        old_id: &str,
         mut spec: StreamSpec,
+        earlier: Unfinished,
     ) -> Result<StreamSpec, Failure> {
         let (old_name, new_name) = (&self.name, &self.successor);
-        let found = match client.get_stream(new_name).await {
-            Err(error) if error.is_not_found() => return Ok(spec),
-            found => found?,
-        };
+        let found = earlier.stream;
         let mut unfinished = found.spec.clone().unwrap_or_default();
-        let recorded = unfinished.metadata.get(MOVE_KEY).cloned();
-        let Some(subjects) = recorded
-            .as_deref()
-            .and_then(|recorded| recorded.strip_prefix(&format!("{old_id} ")))
-        else {
-            let message = format!("stream {new_name} exists, and is not an unfinished successor of {old_name}");
-            return Err(Failure::new(Exit::Failed, message));
-        };
-        // The earlier run may still be running. This changes the revision on which its last step depends.
+        // The earlier run may still be running. This changes the revision on which its next step depends.
         unfinished
             .metadata
             .insert(ABANDONED_KEY.to_owned(), rand::random::<u64>().to_string());
@@ -176,14 +255,26 @@ impl SuccessorArgs {
         of_unfinished
             .update_stream(unfinished, vec!["metadata".into()], Some(found.revision))
             .await?;
-        if is_retired(&spec) {
-            spec.subjects = subjects.split(' ').map(str::to_owned).collect();
+        if !is_retired(&spec) || !found.spec.as_ref().is_some_and(is_retired) {
+            self.move_subjects(&of_unfinished, RETURN_SUBJECTS, None).await?;
+            spec = client.get_stream(old_name).await?.spec.unwrap_or_default();
+        } else {
+            spec.subjects = earlier.subjects;
             client
                 .update_stream(spec.clone(), vec!["subjects".into()], None)
                 .await?;
         }
         of_unfinished.delete_stream(new_name, None).await?;
         Ok(spec)
+    }
+
+    /// Moves the subjects in the direction of the update mask `path`. `successor` is pinned to the successor's ID.
+    async fn move_subjects(&self, successor: &Client, path: &str, revision: Option<u64>) -> Result<Stream, Failure> {
+        let spec = StreamSpec {
+            name: self.successor.clone(),
+            ..StreamSpec::default()
+        };
+        Ok(successor.update_stream(spec, vec![path.to_owned()], revision).await?)
     }
 
     /// Returns the settings that the successor has until the switch.
@@ -194,8 +285,12 @@ impl SuccessorArgs {
             shards: self.shards.unwrap_or(old_spec.shards),
             partitioning: self.partition_by.clone().or(old_spec.partitioning.clone()),
             kafka_topic: String::new(),
+            // The old stream writes the markers until the switch, and they are copied.
+            delete_marker_ttl_us: None,
             ..old_spec.clone()
         };
+        // The offsets of an import refer to the old stream.
+        spec.kafka_config.remove(IMPORTED_ENDS);
         if has_keyed_subjects(old_spec) {
             key_prefix(old_spec).clone_into(&mut spec.key_prefix);
         }
@@ -211,48 +306,56 @@ impl SuccessorArgs {
             });
         }
         let record = format!("{} {}", old.stream_id, old_spec.subjects.join(" "));
-        spec.metadata.insert(MOVE_KEY.to_owned(), record);
+        spec.metadata.insert(SUCCESSOR_KEY.to_owned(), record);
         spec
     }
 
-    /// Gives the successor its consumers, and then the subjects, the message size limit and the metadata of `spec`.
-    async fn switch(
-        &self,
-        client: &Client,
-        old_spec: &StreamSpec,
-        mut spec: StreamSpec,
-        created: &Stream,
-    ) -> Result<(), Failure> {
-        let copies = !std::mem::take(&mut spec.sources).is_empty();
+    /// Gives the successor its consumers, and then the subjects. Publishes wait until it is live.
+    async fn switch(&self, client: &Client, old_spec: &StreamSpec, created: &Stream) -> Result<(), Failure> {
+        let copies = created.spec.as_ref().is_some_and(|spec| !spec.sources.is_empty());
         // This reports a consumer that cannot be moved before the old stream is changed.
         self.copy_consumers(client, Pass::First).await?;
         if copies {
             self.await_copy(client, SWITCH_BACKLOG_MAX).await?;
         }
-        if client.get_stream(&self.name).await?.spec.as_ref() != Some(old_spec) {
-            return Err(Failure::new(
-                Exit::Failed,
-                format!("{} was edited during the copy", self.name),
-            ));
-        }
-        let retired = StreamSpec {
-            name: self.name.clone(),
-            subjects: vec![retired_subject(&self.name)],
-            ..StreamSpec::default()
-        };
-        client.update_stream(retired, vec!["subjects".into()], None).await?;
-        if let Err(failure) = self.complete_copy(client, old_spec, &created.stream_id, copies).await {
-            client
-                .update_stream(old_spec.clone(), vec!["subjects".into()], None)
+        let successor = client.meaning(created);
+        let taken = async {
+            let taken = self
+                .move_subjects(&successor, TAKE_SUBJECTS, Some(created.revision))
                 .await?;
-            return Err(failure);
+            let subjects = taken.spec.clone().unwrap_or_default().subjects;
+            self.check_unchanged(client, old_spec, subjects).await?;
+            self.complete_copy(client, old_spec, &created.stream_id, copies).await?;
+            Ok::<_, Failure>(taken)
+        };
+        match taken.await {
+            Ok(taken) => go_live(&successor, old_spec, taken).await,
+            Err(failure) => {
+                self.move_subjects(&successor, RETURN_SUBJECTS, None).await?;
+                Err(failure)
+            }
         }
-        let paths = ["subjects", "sources", "limits.max_message_bytes", "metadata"].map(str::to_owned);
-        client
-            .meaning(created)
-            .update_stream(spec, paths.to_vec(), Some(created.revision))
-            .await?;
-        Ok(())
+    }
+
+    /// Fails if the old stream was edited during the copy. `subjects` are those that the successor has taken from it.
+    async fn check_unchanged(
+        &self,
+        client: &Client,
+        old_spec: &StreamSpec,
+        subjects: Vec<String>,
+    ) -> Result<(), Failure> {
+        let before_move = StreamSpec {
+            subjects,
+            key_prefix: old_spec.key_prefix.clone(),
+            ..client.get_stream(&self.name).await?.spec.unwrap_or_default()
+        };
+        if before_move == *old_spec {
+            return Ok(());
+        }
+        Err(Failure::new(
+            Exit::Failed,
+            format!("{} was edited during the copy", self.name),
+        ))
     }
 
     /// Copies the remaining consumers, and the remaining messages if `copies` is set. The old stream must accept no more.
@@ -301,8 +404,9 @@ impl SuccessorArgs {
             return Ok(());
         }
         let count = |stream: &Stream| stream.shards.iter().map(|shard| shard.messages).sum::<u64>();
-        let old = client.get_stream(&self.name).await?;
+        // The age limit removes messages from both streams, so the old one is read last.
         let new = client.get_stream(&self.successor).await?;
+        let old = client.get_stream(&self.name).await?;
         let is_trimmed = new
             .shards
             .iter()
@@ -414,7 +518,8 @@ impl SuccessorArgs {
                 Some(backlog) if backlog <= backlog_max => return Ok(()),
                 Some(backlog) if reported.elapsed() >= REPORT_INTERVAL => {
                     reported = Instant::now();
-                    output::status(format!("{} messages remain to be copied", show_count(backlog)));
+                    let missing = show_count(status.missing.unwrap_or(backlog));
+                    output::status(format!("{missing} messages remain to be copied"));
                 }
                 Some(_) | None => {}
             }

@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
+use mainstem_protocol::text::Pem;
 use time::macros::format_description;
 use time::{OffsetDateTime, PrimitiveDateTime};
 
 use super::Connection;
-use crate::current::{Client, TlsConfig};
 use crate::error::{ClientError, reason};
+use crate::{Client, TlsConfig};
 
 /// Minimum interval between two reads of the files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,31 +25,28 @@ pub(super) struct Certificates {
 }
 
 /// Reads a PEM file. A pipe can be read only once, so `known` is used for anything but a regular file.
-fn read(path: &Path, known: Option<Vec<u8>>) -> Result<Vec<u8>, ClientError> {
+fn read(kind: Pem, path: &Path, known: Option<Vec<u8>>) -> Result<Vec<u8>, ClientError> {
     if let Some(known) = known
         && !path.is_file()
     {
         return Ok(known);
     }
-    let problem = match std::fs::read(path) {
-        Ok(pem) if pem.is_empty() => "the file is empty".to_owned(),
-        Ok(pem) => return Ok(pem),
-        Err(error) => error.to_string(),
-    };
-    Err(ClientError::invalid(
-        reason::BAD_CONFIG,
-        format!("cannot read {}: {problem}", path.display()),
-    ))
+    kind.read(path)
+        .map(Vec::from)
+        .map_err(|error| ClientError::invalid(reason::BAD_CONFIG, format!("cannot read {}: {error}", path.display())))
 }
 
 impl Certificates {
     fn read_into(&self, mut tls: TlsConfig) -> Result<TlsConfig, ClientError> {
         if let Some(ca) = &self.ca {
-            tls.ca_pem = Some(read(ca, tls.ca_pem.take())?);
+            tls.ca_pem = Some(read(Pem::Certificates, ca, tls.ca_pem.take())?);
         }
         if let Some((certificate, key)) = &self.identity {
             let known = tls.identity_pem.take().unzip();
-            tls.identity_pem = Some((read(certificate, known.0)?, read(key, known.1)?));
+            tls.identity_pem = Some((
+                read(Pem::Certificates, certificate, known.0)?,
+                read(Pem::PrivateKey, key, known.1)?,
+            ));
         }
         Ok(tls)
     }
@@ -160,9 +158,8 @@ fn split_element(der: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Returns the end of the first certificate's validity (RFC 5280, section 4.1).
 fn not_after(pem: &[u8]) -> Option<OffsetDateTime> {
-    let (_, text) = std::str::from_utf8(pem)
-        .ok()?
-        .split_once("-----BEGIN CERTIFICATE-----")?;
+    let text = Pem::Certificates.decode(pem).ok()?;
+    let (_, text) = text.split_once("-----BEGIN CERTIFICATE-----")?;
     let text: String = text.split_once('-')?.0.split_whitespace().collect();
     let der = base64::engine::general_purpose::STANDARD.decode(text).ok()?;
     let mut fields = split_element(split_element(&der)?.0)?.0;

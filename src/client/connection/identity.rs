@@ -173,7 +173,7 @@ impl Connection {
 
     /// Makes the rejection of a key retryable if only other servers have accepted the key. The configured addresses can
     /// include another region, in which the key is not valid.
-    pub(super) fn check_rejection(&self, index: usize, error: ClientError) -> ClientError {
+    fn check_rejection(&self, index: usize, error: ClientError) -> ClientError {
         if error.reason != reason::BAD_CREDENTIAL || !self.is_configured(index) {
             return error;
         }
@@ -209,7 +209,7 @@ impl Connection {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::current::Message;
+    use crate::Message;
     use crate::testing::{Fault, MockServer};
 
     /// The cluster advertises an address that leads to a different server from the client's network.

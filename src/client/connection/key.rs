@@ -50,8 +50,8 @@ impl Connection {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::current::{Client, ClientConfig};
     use crate::wire::v1;
+    use crate::{Client, ClientConfig};
 
     /// No test here makes a call, so nothing connects to these addresses.
     fn client(addresses: &[&str]) -> Client {

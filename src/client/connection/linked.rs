@@ -1,48 +1,11 @@
-//! Calls for a linked cluster. A server that does not support forwarding would execute them in its own cluster, so the
-//! client first checks that each server supports it.
+//! Calls for a linked cluster.
 
 use std::sync::Arc;
-use std::time::Instant;
 
-use tonic::Code;
-
-use super::{AnyResponse, Attempt, Connection, DISCOVERY_INTERVAL, Idempotency, LEADERS_MAX};
-use crate::error::{ClientError, RetryClass, reason};
-use crate::wire::v1::server_service_client::ServerServiceClient;
-use crate::wire::{LINKED_CLUSTERS, v1};
+use super::{AnyResponse, Attempt, Connection, Idempotency, LEADERS_MAX};
+use crate::error::{ClientError, RetryClass};
 
 impl Connection {
-    /// Fails if this connection targets a linked cluster and the server at `index` does not support forwarding.
-    pub(super) async fn check_forwarding(&self, index: usize) -> Result<(), ClientError> {
-        let address = self.address(index);
-        let is_recent = |at: &Instant| at.elapsed() < DISCOVERY_INTERVAL;
-        if self.linked.is_none() || self.forwarding_checks.lock().get(&address.name).is_some_and(is_recent) {
-            return Ok(());
-        }
-        let channel = self.channel(index)?.with_destination(self.destination(index).direct());
-        let mut server = ServerServiceClient::new(channel.clone());
-        let mut request = tonic::Request::new(v1::GetServerInfoRequest::default());
-        request.set_timeout(self.config.call_timeout);
-        let request = async { Ok(server.get_server_info(request).await?) };
-        let info = self
-            .unless_unresponsive(channel, request)
-            .await
-            .map_err(|error| error.for_unsent())?;
-        self.known_clusters.lock().add(info.get_ref());
-        if !info.get_ref().features.iter().any(|feature| feature == LINKED_CLUSTERS) {
-            let message = format!(
-                "the server at {} (version {}) is too old to forward calls to other clusters",
-                address.name,
-                info.get_ref().version
-            );
-            return Err(ClientError::local(Code::Unimplemented, reason::TOO_OLD, message));
-        }
-        self.forwarding_checks
-            .lock()
-            .insert(address.name.clone(), Instant::now());
-        Ok(())
-    }
-
     /// Makes a call with retries, and follows a redirect to a linked cluster.
     pub(super) async fn call_with_redirects(
         &self,
@@ -101,17 +64,14 @@ impl Connection {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::*;
     use crate::testing::MockServer;
 
     #[tokio::test]
-    async fn redirects_share_the_forwarding_check() {
+    async fn forwarded_call_identifies_the_forwarding_cluster() {
         let server = MockServer::start(1).await;
+        server.state.lock().cluster = "own".to_owned();
         let client = server.client();
-        let [first, second] = ["us"; 2].map(|cluster| client.connection.via_link(cluster).unwrap());
-        assert_eq!(second.check_forwarding(0).await.unwrap_err().reason, reason::TOO_OLD);
-        let name = first.address(0).name.clone();
-        first.forwarding_checks.lock().insert(name, Instant::now());
-        second.check_forwarding(0).await.unwrap();
+        client.of_cluster("us").unwrap().server_info().await.unwrap();
+        assert!(!client.connection.known_clusters.lock().is_empty());
     }
 }

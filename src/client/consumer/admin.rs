@@ -1,10 +1,10 @@
 //! Unary calls for managing consumers.
 
 use super::ConsumerBuilder;
+use crate::Client;
 use crate::admin::required;
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::{Channel, Idempotency};
-use crate::current::Client;
 use crate::error::ClientError;
 use crate::message;
 use crate::reader::Start;

@@ -38,7 +38,7 @@ impl Consumer {
     /// exclusive consumer one per shard.
     ///
     /// ```no_run
-    /// # async fn example(client: mainstem_client::current::Client) -> Result<(), mainstem_client::current::ClientError> {
+    /// # async fn example(client: mainstem_client::Client) -> Result<(), mainstem_client::ClientError> {
     /// let mut consumer = client.consumer("orders", "billing").open().await?;
     /// consumer.run(8, async |order| std::str::from_utf8(&order.payload).map(|text| println!("{text}"))).await
     /// # }

@@ -36,7 +36,7 @@ use session::Session;
 pub use output::Output;
 pub use pull::Pulled;
 
-/// A builder for a [`Consumer`], created by [`Client::consumer`](crate::current::Client::consumer).
+/// A builder for a [`Consumer`], created by [`Client::consumer`](crate::Client::consumer).
 #[derive(Debug)]
 #[must_use = "a builder does nothing until `open` is called"]
 pub struct ConsumerBuilder {
@@ -208,8 +208,8 @@ impl ConsumerBuilder {
 /// that writes the stream.
 ///
 /// ```no_run
-/// use mainstem_client::current::{Client, ClientError};
-/// use mainstem_client::current::proto::ConsumerSpec;
+/// use mainstem_client::{Client, ClientError};
+/// use mainstem_client::proto::ConsumerSpec;
 ///
 /// # async fn example() -> Result<(), ClientError> {
 /// let client = Client::connect("127.0.0.1:7411").await?;

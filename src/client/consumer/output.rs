@@ -8,13 +8,13 @@ use sha2::{Digest, Sha256};
 use super::buffer::PrefetchBuffer;
 use super::outbox::Outbox;
 use super::{Consumer, Delivered};
-use crate::current::{Client, Message, PubAck};
 use crate::error::ClientError;
 use crate::idempotency::Idempotency;
 use crate::message;
 use crate::model::limits::{ACK_WAIT_DEFAULT_US, DUPLICATE_WINDOW_DEFAULT_US};
 use crate::model::micros;
 use crate::wire::v1;
+use crate::{Client, Message, PubAck};
 
 const ID_BYTES: usize = 16;
 
@@ -37,7 +37,7 @@ impl Consumer {
     ///
     /// ```no_run
     /// # use std::time::Duration;
-    /// # use mainstem_client::current::{Client, ClientError, Message};
+    /// # use mainstem_client::{Client, ClientError, Message};
     /// # async fn example(client: Client) -> Result<(), ClientError> {
     /// let mut consumer = client.consumer("orders", "billing").open().await?;
     /// let invoices = consumer.output("invoices", Duration::from_hours(1)).await?;

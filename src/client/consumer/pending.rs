@@ -6,8 +6,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status};
 
 use super::transport::request;
+use crate::Client;
 use crate::connection::{Channel, Idempotency};
-use crate::current::Client;
 use crate::error::{ClientError, reason};
 use crate::message;
 use crate::wire::v1::decoded_service_client::DecodedServiceClient;

@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use crate::Client;
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::{Channel, Idempotency};
-use crate::current::Client;
 use crate::error::ClientError;
 use crate::message;
 use crate::message::StoredMessage;
@@ -52,7 +52,7 @@ impl Client {
     /// Fetches between 1 and `max_messages` messages of a consumer, or none if no shard has any within `wait`. The limits
     /// are 1,000 messages and 30 seconds. Acknowledge the messages with [`settle`](Self::settle).
     ///
-    /// This suits programs that poll occasionally. A [`Consumer`](crate::current::Consumer) has higher throughput. If a response
+    /// This suits programs that poll occasionally. A [`Consumer`](crate::Consumer) has higher throughput. If a response
     /// is lost, the call is retried and receives the same messages. A mirror forwards the call to the writer.
     pub async fn pull(
         &self,

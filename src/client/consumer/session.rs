@@ -477,12 +477,7 @@ impl Session {
 
     fn deliver(&mut self, frame: v1::ConsumeBatch, outbox: &Arc<Outbox>) {
         let (attempt, age) = (frame.attempt, Duration::from_micros(frame.age_us));
-        let backoff = Duration::from_micros(frame.retry_delay_us.unwrap_or_else(|| {
-            // An older server does not send the delay.
-            let steps = &self.spec.backoff_us;
-            let step = steps.get(attempt.saturating_sub(1) as usize).or(steps.last());
-            step.copied().unwrap_or(0)
-        }));
+        let backoff = Duration::from_micros(frame.retry_delay_us());
         // If the server sends no ordering keys, all messages of a shard are treated as having the same key.
         let mut keys = frame.keys.into_iter().chain(std::iter::repeat(0));
         let batch = match MessageBatch::parse(frame.batch.unwrap_or_default()) {

@@ -2,9 +2,9 @@
 
 use super::errors::{about_bucket, invalid};
 use super::{BucketName, BucketSettings};
-use crate::current::{Client, StreamConfig};
 use crate::error::ClientError;
 use crate::wire::v1;
+use crate::{Client, StreamConfig};
 
 impl Client {
     /// Creates a bucket. Succeeds if the bucket exists with the same settings.

@@ -11,7 +11,8 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use super::{Bucket, is_delete_marker, next_retained};
+use super::format::is_delete_marker;
+use super::{Bucket, next_retained};
 use crate::atomic::Expectations;
 use crate::error::{ClientError, reason};
 use crate::idempotency::Idempotency;

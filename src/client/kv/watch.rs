@@ -1,6 +1,6 @@
 //! Watches: the current values of a bucket, and then its changes.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -42,7 +42,7 @@ pub enum WatchEvent {
 ///
 /// ```no_run
 /// use std::collections::HashMap;
-/// use mainstem_client::current::{Bucket, ClientError, WatchEvent};
+/// use mainstem_client::{Bucket, ClientError, WatchEvent};
 ///
 /// # async fn example(flags: Bucket) -> Result<(), ClientError> {
 /// let mut cache = HashMap::new();
@@ -139,9 +139,6 @@ struct Watcher {
     /// While the current values are being reloaded, the keys that had a value before and have not been seen again. Any
     /// that remain at the end were deleted.
     unconfirmed: HashMap<String, u64>,
-    /// The last message on each subject, collected until the watch has caught up. Needed for older servers, which send
-    /// the whole history instead of only the current values.
-    replayed: BTreeMap<String, StoredMessage>,
     /// The `WATCH_EXPIRED` error that ended the reader. It is kept until a new reader is open.
     expired: Option<ClientError>,
 }
@@ -159,7 +156,6 @@ impl Watcher {
             is_caught_up: false,
             live: HashMap::new(),
             unconfirmed: HashMap::new(),
-            replayed: BTreeMap::new(),
             expired: None,
         })
     }
@@ -175,7 +171,7 @@ impl Watcher {
             match self.reader.next_event().await {
                 Ok(Some(ReadEvent::Batch(batch))) => {
                     for (sequence, record) in &batch {
-                        self.receive(batch.to_owned_message(sequence, &record));
+                        self.deliver(batch.to_owned_message(sequence, &record));
                     }
                 }
                 Ok(Some(ReadEvent::CaughtUp { .. })) if !self.is_caught_up => self.catch_up(),
@@ -218,7 +214,6 @@ impl Watcher {
         self.unconfirmed.extend(self.live.drain());
         // The new writer reuses revisions, so an equal revision does not imply an equal value.
         self.unconfirmed.values_mut().for_each(|revision| *revision = 0);
-        self.replayed.clear();
         self.is_caught_up = false;
         Ok(())
     }
@@ -241,14 +236,6 @@ impl Watcher {
         Ok(())
     }
 
-    fn receive(&mut self, message: StoredMessage) {
-        if self.from == WatchFrom::CurrentValues && !self.is_caught_up && !self.reader.has_snapshot() {
-            self.replayed.insert(message.subject.clone(), message);
-        } else {
-            self.deliver(message);
-        }
-    }
-
     fn deliver(&mut self, message: StoredMessage) {
         let is_compaction = is_compaction_marker(&message);
         let entry = self.bucket.entry(message);
@@ -267,12 +254,6 @@ impl Watcher {
     }
 
     fn catch_up(&mut self) {
-        let mut replayed: Vec<_> = std::mem::take(&mut self.replayed).into_values().collect();
-        replayed.retain(|message| !super::is_delete_marker(message));
-        replayed.sort_by_key(|message| (message.shard, message.sequence));
-        for message in replayed {
-            self.deliver(message);
-        }
         for key in std::mem::take(&mut self.unconfirmed).into_keys() {
             self.ready.push_back(WatchEvent::Entry(Entry {
                 key,

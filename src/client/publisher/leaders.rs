@@ -34,8 +34,8 @@ impl Leaders {
     /// Returns the address of the node that leads the most shards, if it leads more than the session's node and no move
     /// was suggested recently.
     pub(super) fn better_node(&mut self, now: Instant) -> Option<&str> {
-        // Usually no leader has changed. A node ID of 0 means an older server, which does not send its ID.
-        if !self.needs_check || self.session_node == 0 {
+        // Usually no leader has changed.
+        if !self.needs_check {
             return None;
         }
         if self
@@ -78,11 +78,6 @@ mod tests {
         let now = Instant::now();
         let mut leaders = Leaders::default();
         announce(&mut leaders, &[(0, 2), (1, 2)]);
-        assert_eq!(
-            leaders.better_node(now),
-            None,
-            "an older server does not say which node it is"
-        );
         leaders.opened(&v1::PublishOpened {
             node_id: 1,
             ..v1::PublishOpened::default()

@@ -77,7 +77,7 @@ struct PublisherConfig {
     on_wait: Option<WaitHook>,
 }
 
-/// A builder for a [`Publisher`], created by [`Client::publisher`](crate::current::Client::publisher).
+/// A builder for a [`Publisher`], created by [`Client::publisher`](crate::Client::publisher).
 #[must_use = "a builder does nothing until `open` is called"]
 pub struct PublisherBuilder {
     connection: Arc<Connection>,
@@ -305,7 +305,7 @@ impl PublisherBuilder {
 /// in the background. Dropping the publisher discards unsent messages and only logs a warning.
 ///
 /// ```no_run
-/// use mainstem_client::current::{Client, ClientError, Message};
+/// use mainstem_client::{Client, ClientError, Message};
 ///
 /// # async fn example() -> Result<(), ClientError> {
 /// let client = Client::connect("127.0.0.1:7411").await?;

@@ -52,7 +52,7 @@ pub(super) async fn open(
     producer: Option<Producer>,
     some_shards: bool,
 ) -> Result<(Transport, v1::PublishOpened), ClientError> {
-    let (address, channel) = connection.session_channel(stream).await?;
+    let (address, channel) = connection.session_channel(stream)?;
     let (probe_channel, used) = (channel.clone(), channel.clone());
     let opening = async {
         let (outbox, requests) = mpsc::channel(REQUEST_QUEUE_LEN);

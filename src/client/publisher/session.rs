@@ -51,7 +51,7 @@ pub(super) struct Session {
     /// forwards the calls.
     pub(super) connection: Arc<Connection>,
     pub(super) redirects: Redirects,
-    /// The copy of the stream that the last session wrote to. Empty if the server does not report it.
+    /// The copy of the stream that the last session wrote to.
     pub(super) copy_id: String,
     /// Until this time, an earlier failed request to open the session may still reach the server and replace the
     /// current session. `SESSION_REPLACED` then causes a reconnect instead of an error.
@@ -197,7 +197,7 @@ impl Session {
         }
         self.redirects.reset();
         // The addresses may include nodes of several regions, so the cluster can change without a redirect.
-        if !opened.copy_id.is_empty() && !self.copy_id.is_empty() && opened.copy_id != self.copy_id {
+        if opened.copy_id != self.copy_id {
             self.flight.cluster_changed();
         }
         self.copy_id.clone_from(&opened.copy_id);

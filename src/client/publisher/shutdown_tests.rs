@@ -6,9 +6,9 @@ use std::time::Duration;
 use tonic::Code;
 
 use super::tests::within;
-use crate::current::{ClientError, Message};
 use crate::error::{RetryClass, reason};
 use crate::testing::{Fault, MockServer};
+use crate::{ClientError, Message};
 
 /// Asserts that the publisher rejects new messages, and that `flush` and `finish` return.
 async fn assert_stopped(publisher: &super::Publisher) {

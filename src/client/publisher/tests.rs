@@ -382,7 +382,7 @@ async fn unreachable_server_reports_did_not_happen() {
     let mut config = crate::ClientConfig::new([server.address.to_string()]);
     drop(server);
     config.retry_for = Duration::from_millis(100);
-    let client = crate::current::Client::new(config).unwrap();
+    let client = crate::Client::new(config).unwrap();
     // The listener closes when the aborted task is dropped.
     let e = within(async {
         loop {

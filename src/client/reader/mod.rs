@@ -86,7 +86,7 @@ pub enum ReadEvent {
 /// checksums of every batch are verified.
 ///
 /// ```no_run
-/// use mainstem_client::current::{Client, ClientError, Start};
+/// use mainstem_client::{Client, ClientError, Start};
 ///
 /// # async fn example() -> Result<(), ClientError> {
 /// let client = Client::connect("127.0.0.1:7411").await?;
@@ -175,18 +175,12 @@ impl Reader {
     /// Returns a cursor from which a later reader can resume, using [`Start::Cursor`].
     ///
     /// The cursor points after the last returned message, even within a batch, and after any gap that has been
-    /// reported. Before the first message it points at the start position, except that older servers yield `None`.
+    /// reported. Before the first message it points at the start position.
     pub fn cursor(&self) -> Option<&Bytes> {
         match &self.partial {
             Some(partial) => partial.position(&self.next).cursor.as_ref(),
             None => self.cursor.as_ref(),
         }
-    }
-
-    /// Returns whether the server opened this reader as a watch. Older servers ignore that option.
-    pub(crate) fn has_snapshot(&self) -> bool {
-        let watch = self.config.watch.as_ref();
-        watch.is_some_and(|watch| !watch.snapshot_end.is_empty())
     }
 
     /// Returns the next sequence to be read from each shard.
@@ -457,7 +451,7 @@ impl Reader {
 
     async fn open_once(&mut self) -> Result<(), ClientError> {
         let connection = Arc::clone(&self.connection);
-        let (address, channel) = connection.session_channel(&self.config.stream).await?;
+        let (address, channel) = connection.session_channel(&self.config.stream)?;
         let (probe_channel, used) = (channel.clone(), channel.clone());
         let credit = message!(v1::ReadCredit {
             messages: self.config.credit_messages,

@@ -62,7 +62,7 @@ pub(super) struct ReaderConfig {
     pub(super) watch: Option<v1::ReadWatch>,
 }
 
-/// A builder for a [`Reader`], created by [`Client::reader`](crate::current::Client::reader).
+/// A builder for a [`Reader`], created by [`Client::reader`](crate::Client::reader).
 #[derive(Debug)]
 #[must_use = "a builder does nothing until `open` is called"]
 pub struct ReaderBuilder {

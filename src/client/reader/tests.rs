@@ -78,7 +78,7 @@ async fn reader_fails_over_to_discovered_node() {
     busy.state.lock().others = vec![busy.address.to_string(), other.address.to_string()];
     let mut config = crate::ClientConfig::new([busy.address.to_string()]);
     config.retry_for = Duration::ZERO;
-    let client = crate::current::Client::new(config).unwrap();
+    let client = crate::Client::new(config).unwrap();
     let mut reader = client.reader("s").stop_at_tail().open().await.unwrap();
     assert!(rest(&mut reader).await.into_iter().eq(1..=10));
 }
@@ -88,7 +88,7 @@ async fn opening_a_reader_is_retried() {
     let server = filled(1, 10).await;
     let mut config = crate::ClientConfig::new([server.address.to_string()]);
     config.retry_for = Duration::ZERO;
-    let client = crate::current::Client::new(config).unwrap();
+    let client = crate::Client::new(config).unwrap();
     server.state.lock().reject_reads = 5;
     let e = client.reader("s").retry_for(Duration::ZERO).open().await.unwrap_err();
     assert_eq!(e.reason, "NOT_LEADER");

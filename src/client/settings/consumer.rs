@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::strings;
-use crate::current::Client;
+use crate::Client;
 use crate::error::ClientError;
 use crate::message;
 use crate::model::micros;
@@ -52,7 +52,7 @@ pub enum Replay {
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use mainstem_client::current::{Client, ClientError, ConsumerConfig, Sharing};
+/// use mainstem_client::{Client, ClientError, ConsumerConfig, Sharing};
 ///
 /// # async fn example(client: Client) -> Result<(), ClientError> {
 /// let mailer = ConsumerConfig::new("mailer").filter("jobs.mail.>").sharing(Sharing::Keyed);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::strings;
-use crate::current::Client;
+use crate::Client;
 use crate::error::ClientError;
 use crate::message;
 use crate::model::micros;
@@ -86,7 +86,7 @@ impl Source {
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use mainstem_client::current::{Client, ClientError, Retention, StreamConfig};
+/// use mainstem_client::{Client, ClientError, Retention, StreamConfig};
 ///
 /// # async fn example(client: Client) -> Result<(), ClientError> {
 /// let jobs = StreamConfig::new("jobs").replicas(3).retention(Retention::WorkQueue);

@@ -42,7 +42,6 @@ pub use expiry::Expiry;
 pub use manual::ManualClock;
 use pause::PauseDetector;
 pub use state::ClockState;
-pub use system::since_boot_us;
 pub use verdict::{Agreement, ClockSample, ClockVerdict};
 
 /// Difference at which two clocks are considered to disagree, which suspends expiry. Applies to the wall and monotonic

@@ -1,8 +1,8 @@
 //! Definitions of all metrics. `docs/reference/metrics.md` is generated from this table, and a test checks that it
 //! lists exactly the metrics that are emitted.
 //!
-//! Names have the form `<area>_<noun>_<unit>[_total]`. The area is a module or a feature. Counters, and only counters, end
-//! in `_total`. In [`ALL`], label values must come from a small fixed set, never from subjects or addresses, and only the
+//! Names have the form `mainstem_<area>_<noun>_<unit>[_total]`. The area is a module or a feature. Counters, and only counters,
+//! end in `_total`. In [`ALL`], label values must come from a small fixed set, never from subjects or addresses, and only the
 //! mirror and source metrics are labelled by stream. [`PER_STREAM`] has the metrics of single streams and consumers.
 
 use std::fmt::Write as _;
@@ -44,11 +44,11 @@ macro_rules! metric_table {
         $(#[$doc:meta])* $table:ident:
         $($constant:ident = $name:literal, $kind:ident, $unit:literal, [$($label:literal),*], $help:literal;)*
     ) => {
-        $(#[doc = $help] pub const $constant: &str = $name;)*
+        $(#[doc = $help] pub const $constant: &str = concat!("mainstem_", $name);)*
 
         $(#[$doc])*
         pub const $table: &[Metric] = &[$(Metric {
-            name: $name,
+            name: $constant,
             constant: stringify!($constant),
             kind: Kind::$kind,
             unit: $unit,
@@ -355,9 +355,6 @@ metric_table! {
         "Consumers on shards led by this node that are left out because the page is limited to 1,000 consumers.";
 }
 
-/// Prefix of the exported metric names. For compatibility, each metric in [`ALL`] is also exported without it.
-pub const PREFIX: &str = "mainstem_";
-
 /// Gauges that are not exported until their value is known, because an initial value of 0 would be wrong and could
 /// trigger an alert.
 const UNKNOWN_AT_FIRST: [&str; 7] = [
@@ -446,15 +443,14 @@ pub fn reference() -> String {
         "# Metrics\n\n\
          Metrics are served in the Prometheus text format at `/metrics` on the Prometheus listener \
          (`--prometheus-listen-on`), or on the monitor listener if there is no Prometheus listener.\n\n\
-         Names have the form `mainstem_<area>_<noun>_<unit>[_total]`. For compatibility, each metric is also served \
-         without the `mainstem_` prefix. Use the prefixed name in new dashboards and alerts.\n\n\
+         Names have the form `mainstem_<area>_<noun>_<unit>[_total]`.\n\n\
          No metric is labelled by subject or address. At `/metrics`, only the mirror and source metrics are labelled by \
          stream.\n\n\
          <!-- Generated from src/core/base/metric_names.rs by `UPDATE_DOCS=1 cargo test --workspace --test conventions docs_sync`. -->\n\n",
     );
     write_table(&mut page, ALL);
     page += "\n## Streams and consumers\n\n\
-         These metrics are served at `/metrics/streams`, and only with the prefix. Each node reports the shards that it \
+         These metrics are served at `/metrics/streams`. Each node reports the shards that it \
          leads, so use `sum` over all nodes unless the description says otherwise. See \
          [Monitoring](../operate/monitoring.md#stream-and-consumer-metrics).\n\n";
     write_table(&mut page, PER_STREAM);
@@ -477,7 +473,7 @@ fn write_table(page: &mut String, metrics: &[Metric]) {
         let labels: Vec<_> = labels.iter().map(|label| format!("`{label}`")).collect();
         writeln!(
             page,
-            "| `{PREFIX}{name}` | {} | {unit} | {} | {help} |",
+            "| `{name}` | {} | {unit} | {} | {help} |",
             kind.as_str(),
             labels.join(", ")
         )
@@ -504,7 +500,7 @@ mod tests {
         for metric in ALL.iter().chain(PER_STREAM) {
             let name = metric.name;
             assert!(seen.insert(name), "{name} is defined twice");
-            let (area, _) = name.split_once('_').expect("a name has parts");
+            let area = name.split('_').nth(1).expect("a name has parts");
             assert!(AREAS.contains(&area), "{name}: unknown area");
             assert!(
                 name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_'),

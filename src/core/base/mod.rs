@@ -6,6 +6,7 @@ pub mod alarms;
 pub mod blocking;
 pub mod budget;
 pub mod clock;
+pub mod cluster_token;
 mod error_chain;
 pub mod io;
 pub mod metric_names;

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use mainstem_protocol::feature::Feature;
-
 use super::advisories::ADVISORY_QUEUE_ID;
 use super::consumer::Consumed;
 use super::meta::{MetaMachine, MetaOutcome};
@@ -11,6 +9,7 @@ use super::outcome::{ExpireOutcome, ItemOutcome, MirrorOutcome, PurgeOutcome, Pu
 use super::port::{ShardSink, ShardView, ViewError};
 use super::shard::{ConsumerConflict, ShardMachine};
 use super::{AdoptFault, ApplyError, FEATURE_LEVEL, UnknownFeature};
+use crate::machine::migrate::FrozenRule;
 use crate::model::{GroupId, LogIndex, Revision, Sequence, ShardId, Term};
 use crate::wire::internal::v1::{self as pb, group_command::Op};
 
@@ -34,10 +33,13 @@ pub enum GroupOutcome {
     /// The outcome of a purge. A rejected purge changes nothing.
     Purged(Result<PurgeOutcome, PurgeRejection>),
     /// The consumer was created or updated, or it conflicts with another consumer, for example by name.
-    ConsumerSet(Result<(), ConsumerConflict>),
+    ConsumerSet(Result<Option<pb::ConsumerSetStep>, ConsumerConflict>),
     ConsumerRemoved {
         existed: bool,
+        step: Option<pb::ConsumerSetStep>,
     },
+    /// The shard's consumers after an installation, which may not have applied.
+    ConsumersInstalled(Box<pb::ConsumerSet>),
     /// The consumer does not exist in this shard.
     NoConsumer,
     Consumed(Consumed),
@@ -213,18 +215,26 @@ impl GroupMachine {
             },
             Op::SetConsumer(set) => match self.open_shard(set.shard_id) {
                 Ok(shard) if shard.changes_standby(set) => GroupOutcome::Standby,
-                Ok(shard) => GroupOutcome::ConsumerSet(shard.apply_set_consumer(view, sink, set)?),
+                Ok(shard) => GroupOutcome::ConsumerSet(shard.apply_set_consumer(view, sink, level, set)?),
                 Err(outcome) => outcome,
             },
             Op::RemoveConsumer(remove) => match self.open_shard(remove.shard_id) {
                 Ok(shard) if shard.is_standby(remove.consumer) => GroupOutcome::Standby,
-                Ok(shard) => GroupOutcome::ConsumerRemoved {
-                    existed: shard.apply_remove_consumer(view, sink, remove.consumer)?,
-                },
+                Ok(shard) => {
+                    let (existed, step) = shard.apply_remove_consumer(view, sink, level, remove.consumer)?;
+                    GroupOutcome::ConsumerRemoved { existed, step }
+                }
+                Err(outcome) => outcome,
+            },
+            Op::InstallConsumers(install) => match self.open_shard(install.shard_id) {
+                Ok(shard) => {
+                    shard.apply_install_consumers(view, sink, install)?;
+                    GroupOutcome::ConsumersInstalled(Box::new(shard.consumer_set()))
+                }
                 Err(outcome) => outcome,
             },
             Op::Consume(consume) => match self.open_shard(consume.shard_id) {
-                Ok(shard) if Feature::Advisories.is_active(level) && consume.consumer == ADVISORY_QUEUE_ID => {
+                Ok(shard) if FrozenRule::Advisories.is_active(level) && consume.consumer == ADVISORY_QUEUE_ID => {
                     shard.apply_remove_advisories(sink, consume.until);
                     GroupOutcome::Consumed(Consumed::default())
                 }
@@ -426,6 +436,7 @@ fn with_catalog_role(catalog: pb::ShardConfig, own: &pb::ShardConfig) -> pb::Sha
         mirrored: catalog.mirrored || (own.mirrored && !catalog.follows),
         consumers_follow: catalog.consumers_follow,
         epoch_mark: catalog.epoch_mark,
+        epoch_number: catalog.epoch_number,
         awaits_consumers: catalog.awaits_consumers,
         skipped_min: catalog.skipped_min,
         recovery_mark: catalog.recovery_mark,

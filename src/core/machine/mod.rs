@@ -11,6 +11,7 @@ pub mod consumer;
 mod filter_index;
 pub mod group;
 pub mod meta;
+pub mod migrate;
 pub mod outcome;
 pub mod placement;
 pub mod port;
@@ -39,10 +40,10 @@ pub const FEATURE_LEVEL: u32 = Feature::NEWEST_VERSION;
 /// The newest cluster version that this binary supports.
 pub const CLUSTER_VERSION: u32 = Feature::NEWEST_VERSION;
 
-/// Returns the newest feature level that a leader may use for new log entries at `cluster_version`. Version 0
-/// predates cluster versions, and counts as 1.
+/// Returns the feature level of new log entries at `cluster_version`. No entry is written below
+/// [`MIGRATED_VERSION`](migrate::MIGRATED_VERSION).
 pub fn feature_level_of(cluster_version: u32) -> u32 {
-    cluster_version.clamp(1, FEATURE_LEVEL)
+    cluster_version.clamp(migrate::MIGRATED_VERSION, FEATURE_LEVEL)
 }
 
 /// A fatal error while applying a log entry. The replica must stop. Unlike a rejection, this error is not a response to
@@ -101,8 +102,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_cluster_version_allows_the_level_of_its_number() {
-        assert_eq!([0, 1, 2, 3, 4].map(feature_level_of), [1, 1, 2, 3, 4]);
+    fn new_entries_have_a_level_at_which_nodes_serve() {
+        assert_eq!([0, 1, 5, 6, 7].map(feature_level_of), [6, 6, 6, 6, 7]);
         assert_eq!(feature_level_of(u32::MAX), FEATURE_LEVEL);
     }
 }

@@ -159,10 +159,10 @@ pub enum PublishRejection {
     #[error("the stream is sealed and does not accept new messages")]
     Sealed,
     /// A subject has reached the per-subject message limit, and the stream rejects new messages at that limit. A
-    /// subject that names a schedule also takes no further message. No stream has both rules.
+    /// subject that names a schedule also takes no further message.
     #[error(
-        "message {position}: its subject has reached the stream's limit of messages per subject, and the stream \
-         discards new messages; or the subject names a schedule, which the message would cancel"
+        "message {position}: its subject either has reached the stream's limit of messages per subject, or names a \
+         schedule that the message would cancel"
     )]
     SubjectFull {
         position: u32,

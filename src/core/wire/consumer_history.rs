@@ -14,8 +14,7 @@ const LISTED_MAX: usize = 8;
 #[derive(Clone, Copy)]
 pub struct ConsumerVersion {
     id: u64,
-    /// `None` if an earlier release wrote the summary.
-    revision: Option<u64>,
+    revision: u64,
     filter_revision: u64,
     /// The token of the latest listed edit, or 0.
     edit_token: u64,
@@ -25,8 +24,7 @@ pub struct ConsumerVersion {
 impl ConsumerVersion {
     /// Returns `None` if different edits have created the same revision.
     fn compare(self, other: Self) -> Option<Ordering> {
-        let revisions = self.revision.zip(other.revision);
-        let order = revisions.map_or(Ordering::Equal, |(own, other)| own.cmp(&other));
+        let order = self.revision.cmp(&other.revision);
         let has_other_edit = self.edit_token != 0 && other.edit_token != 0 && self.edit_token != other.edit_token;
         if order.is_eq() && has_other_edit {
             return None;
@@ -39,7 +37,7 @@ impl ConsumerSummary {
     /// Lists a consumer, whose ID must be above those already listed.
     pub fn push(&mut self, version: ConsumerVersion) {
         self.ids.push(version.id);
-        self.revisions.extend(version.revision);
+        self.revisions.push(version.revision);
         self.filter_revisions.push(version.filter_revision);
         self.edit_tokens.push(version.edit_token);
         self.change_tokens.push(version.change_token);
@@ -53,10 +51,10 @@ impl ConsumerSummary {
     fn version_at(&self, index: usize) -> Option<ConsumerVersion> {
         Some(ConsumerVersion {
             id: *self.ids.get(index)?,
-            revision: self.revisions.get(index).copied(),
+            revision: *self.revisions.get(index)?,
             filter_revision: *self.filter_revisions.get(index)?,
-            edit_token: self.edit_tokens.get(index).copied().unwrap_or(0),
-            change_token: self.change_tokens.get(index).copied().unwrap_or(0),
+            edit_token: *self.edit_tokens.get(index)?,
+            change_token: *self.change_tokens.get(index)?,
         })
     }
 
@@ -67,7 +65,7 @@ impl ConsumerSummary {
     }
 
     /// Returns whether the summary lists exactly this change of a consumer. A higher revision does not count, because it can
-    /// be a lost one. A mirror below cluster version 6 stores no tokens.
+    /// be a lost one. A record that was stored below cluster version 6 has no token.
     pub fn has(&self, record: &ConsumerRecord) -> bool {
         self.version_of(record.id).is_some_and(|listed| {
             let is_same_change = listed.change_token == 0 || listed.change_token == record.change_token;
@@ -85,7 +83,7 @@ impl ConsumerRecord {
     pub fn version(&self) -> ConsumerVersion {
         ConsumerVersion {
             id: self.id,
-            revision: Some(self.revision),
+            revision: self.revision,
             filter_revision: self.filter_revision,
             edit_token: self.last_edit_token(),
             change_token: self.change_token,
@@ -111,7 +109,7 @@ impl ConsumerRecord {
         }
     }
 
-    fn last_edit_token(&self) -> u64 {
+    pub(super) fn last_edit_token(&self) -> u64 {
         self.edits.last().map_or(0, |edit| edit.token)
     }
 
@@ -119,7 +117,7 @@ impl ConsumerRecord {
         self.reset_revision.max(self.filter_revision)
     }
 
-    /// Returns the revision of the last edit that is too old to be listed, or has passed through an earlier release.
+    /// Returns the revision of the last edit that is too old to be listed, or was stored without the list.
     fn last_unlisted_revision(&self) -> u64 {
         let oldest = self.edits.first();
         oldest.map_or(self.last_edit_revision(), |oldest| oldest.previous_revision)
@@ -145,6 +143,16 @@ impl ConsumerRecord {
         };
         let mut edits = std::iter::once(&unlisted).chain(&self.edits);
         edits.find(|edit| !other.includes(edit)).copied()
+    }
+
+    /// Returns whether `other` has had too many edits since this record's last one to show that it results from that edit.
+    pub fn has_unverifiable_edit(&self, other: &Self) -> bool {
+        let Some(oldest) = other.edits.first().filter(|_| other.edits.len() == LISTED_MAX) else {
+            return false;
+        };
+        (1..oldest.previous_revision).contains(&self.last_edit_revision())
+            || (self.last_edit_revision() == oldest.previous_revision
+                && self.last_edit_token() != oldest.previous_token)
     }
 
     /// Returns whether `other` has a reset that this record does not result from.

@@ -54,7 +54,7 @@ pub fn normalise(spec: &ConsumerSpec) -> Result<ConsumerSpec, SpecError> {
         let why = format!("at most {DESCRIPTION_BYTES_MAX} bytes are allowed");
         return Err(SpecError::new("description", why));
     }
-    super::raised_limits::check_total_length("filters", &spec.filters)?;
+    super::spec::check_total_length("filters", &spec.filters)?;
     if spec.filters.len() > READ_FILTERS_MAX {
         let why = format!(
             "there are {}; at most {READ_FILTERS_MAX} are allowed",
@@ -290,7 +290,7 @@ pub fn needs_independent_ack_wait(spec: &ConsumerSpec, level: u32) -> bool {
         let ack_wait = spec.ack_wait_us.unwrap_or(ACK_WAIT_DEFAULT_US);
         spec.ack_wait_us != first_step && spec.backoff_us.iter().any(|step| *step < ack_wait)
     } else {
-        Feature::IndependentAckWait.is_active(level) && first_step.is_some() && spec.ack_wait_us > first_step
+        first_step.is_some() && spec.ack_wait_us > first_step
     }
 }
 

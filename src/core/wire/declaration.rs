@@ -26,7 +26,7 @@ impl Declaration {
             options: set
                 .map(|option| (option.path.to_owned(), xxh3_64(&encode(option, normalised))))
                 .collect(),
-            is_complete: false,
+            ..Self::default()
         }
     }
 

@@ -1,12 +1,11 @@
 //! The stream settings that JetStream needs: [`StreamSpec::jetstream`] and [`StreamSpec::republish`].
 //!
-//! The catalog stores them in the spec's metadata, as cluster version 4 defines it. Older peers and clients copy that
-//! metadata, and would drop the typed fields. A stored spec therefore never has the typed fields. Read the settings with
+//! The catalog stores them in the spec's metadata, because stored catalogs, logs and backups have only that
+//! form. A stored spec therefore never has the typed fields. Read the settings with
 //! [`settings`] and [`republish`], and change them with [`edit`].
 
 use std::collections::BTreeMap;
 
-use mainstem_protocol::feature::Feature;
 use serde::{Deserialize, Serialize};
 
 use super::jetstream_keys;
@@ -156,15 +155,6 @@ pub fn transform(spec: &StreamSpec, filter: &str, subject: &str) -> Result<Trans
 /// Copies the settings that `spec` does not have from `current`.
 pub fn inherit(spec: &mut StreamSpec, current: &StreamSpec) {
     jetstream_keys::inherit(&mut spec.metadata, &current.metadata);
-}
-
-/// Rejects these settings in a cluster whose nodes might ignore them.
-pub fn check_version(spec: &StreamSpec, version: u32) -> Result<(), SpecError> {
-    if !Feature::JetStreamRules.is_active(version) && has_rules(spec) {
-        let why = "this mirror, source or transform needs cluster version 4; see `mainstem cluster upgrade`";
-        return Err(SpecError::new("metadata", why));
-    }
-    Ok(())
 }
 
 pub(super) fn check(spec: &StreamSpec) -> Result<(), SpecError> {

@@ -21,8 +21,8 @@ pub const GROUP_BYTES_MAX: usize = 1_024;
 pub const SEQUENCES: u64 = 1 << 31;
 /// The first of 65,536 reserved producer epochs. It is part of the disk format.
 const FIRST_EPOCH: u64 = 0xFF4B_4146_4B41_0000;
-/// The header that lists what a message cannot represent: [`EMPTY_KEY`] and the index of each null header, separated by
-/// commas.
+/// The header that lists what a message cannot represent: [`EMPTY_KEY`], the type of an imported timestamp and the index of each
+/// null header, separated by commas.
 pub const FLAGS: &str = "Mainstem-Kafka";
 pub const EMPTY_KEY: &str = "k";
 /// Replaces each wildcard of a filter in the default subject of a record.

@@ -10,8 +10,6 @@ mod replicas;
 
 use std::collections::BTreeMap;
 
-use mainstem_protocol::feature::Feature;
-
 use mainstem_protocol::wire::topics::{ENDS_BYTES_MAX, IMPORTED_ENDS};
 
 use super::internal::v1 as pb;
@@ -34,11 +32,11 @@ use crate::model::transform::Transform;
 
 pub(super) use added::editable_paths;
 pub use added::{check_active, is_echo};
-pub use constraints::{changes_rules, permanent_setting_error, transform_text};
+pub use constraints::check_total_length;
+pub use constraints::{changes_rules, permanent_setting_error};
 pub use details::{create_details, update_details};
-pub use growth::{adds_shards, with_shards};
-pub use ids::{as_declared, for_level, ids_max};
-pub use mainstem_protocol::wire::newer_settings;
+pub use growth::{adds_shards, check_shard_change, with_shards};
+pub use ids::{as_declared, ids_max, supported_at};
 pub use queues::{converted_queue, reject_at_subject_limit, with_queue_default};
 pub use replicas::{REPLICAS_DEFAULT, has_former_default, target_of_copy, target_of_edit, target_of_request};
 
@@ -346,7 +344,7 @@ fn fields(spec: &StreamSpec) -> Vec<(&'static str, String)> {
 }
 
 /// Returns whether `path` names an option that is immutable after a stream is created.
-fn is_fixed(path: &str) -> bool {
+pub(crate) fn is_fixed(path: &str) -> bool {
     options::find(STREAM, path).is_some_and(|option| !option.is_editable)
 }
 
@@ -389,7 +387,7 @@ pub(super) fn shortened(text: &str) -> String {
     }
 }
 
-fn differing(a: &StreamSpec, b: &StreamSpec, among: impl Fn(&str) -> bool) -> Option<String> {
+pub(crate) fn differing(a: &StreamSpec, b: &StreamSpec, among: impl Fn(&str) -> bool) -> Option<String> {
     let differences: Vec<String> = fields(a)
         .into_iter()
         .zip(fields(b))
@@ -428,16 +426,6 @@ pub fn changes(old: &StreamSpec, new: &StreamSpec) -> Vec<String> {
 /// Returns whether the `new` value of `max_per_subject` keeps fewer messages than the `old` one. 0 means no limit.
 pub fn is_history_lowered(old: u32, new: u32) -> bool {
     new != 0 && (old == 0 || new < old)
-}
-
-/// Like [`difference`], but compares only the fields that are immutable in the given cluster version.
-pub fn fixed_difference(current: &StreamSpec, requested: &StreamSpec, version: u32) -> Option<String> {
-    let grows = Feature::AddedShards.is_active(version) && adds_shards(current, requested);
-    differing(current, requested, |path| {
-        (is_fixed(path) && !(grows && matches!(path, "shards" | "hashed_shards")))
-            || (path == "dedicated" && !Feature::DedicatedEdits.is_active(version))
-            || (path == "max_per_subject" && !Feature::HistoryEdits.is_active(version))
-    })
 }
 
 /// Returns the normalised spec `current` with the fields in `paths` taken from `wanted`. The result is validated and
@@ -479,7 +467,7 @@ fn apply_mask_with(
                 spec.discard_new_per_subject &= keeps_discard || wanted_limits.discard() == DiscardPolicy::New;
             }
             ("shards", _) if current.explicit_shards => {
-                growth::check_change(current, wanted.shards)?;
+                check_shard_change(current, wanted.shards)?;
                 spec = with_shards(&spec, wanted.shards);
             }
             (path, Some(option)) if option.is_editable => {

@@ -22,6 +22,13 @@ impl pb::ShardConfig {
     }
 }
 
+impl pb::SourceHold {
+    /// Returns whether the hold stands in for a source that read the stream before its restore.
+    pub fn is_awaited(&self) -> bool {
+        self.cluster.is_empty()
+    }
+}
+
 impl pb::MirroredBatch {
     /// `deleted` has the offsets of the deleted messages.
     pub fn new(batch: StoredBatch, deleted: Vec<u32>) -> Self {

@@ -38,6 +38,13 @@ async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -
     result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
+fn connect_error(address: &str, error: &io::Error) -> Error {
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(cause)) => Error::Certificate(address.to_owned(), cause.clone()),
+        _ => Error::Unavailable(format!("{address}: {error}")),
+    }
+}
+
 pub struct Connection {
     address: String,
     transport: Box<dyn Transport>,
@@ -59,9 +66,7 @@ impl Connection {
         });
         let mut connection = Self {
             address: address.to_owned(),
-            transport: transport
-                .await
-                .map_err(|error| Error::Unavailable(format!("{address}: {error}")))?,
+            transport: transport.await.map_err(|error| connect_error(address, &error))?,
             versions: Vec::new(),
             correlation_id: 0,
         };

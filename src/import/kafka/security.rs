@@ -1,16 +1,13 @@
 //! TLS and SASL for the connections to a Kafka cluster.
 
 use std::num::NonZeroU32;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD as BASE64;
 use ring::rand::SystemRandom;
 use ring::{digest, hmac, pbkdf2};
-use rustls::RootCertStore;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsConnector;
 
 use super::Error;
@@ -121,43 +118,13 @@ fn attribute<'a>(message: &'a str, prefix: &str) -> Option<&'a str> {
     message.split(',').find_map(|part| part.strip_prefix(prefix))
 }
 
-fn bad_file(path: &Path, why: impl std::fmt::Display) -> Error {
-    Error::InvalidOption(format!("{}: {why}", path.display()))
-}
-
-fn read(path: &Path) -> Result<Vec<u8>, Error> {
-    let bytes = std::fs::read(path).map_err(|error| bad_file(path, error))?;
-    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).to_vec())
-}
-
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
-    let all = all.map_err(|error| bad_file(path, error))?;
-    if all.is_empty() {
-        return Err(bad_file(path, "the file has no certificate in PEM format"));
-    }
-    Ok(all)
-}
-
 impl SourceOptions {
     pub(super) fn connector(&self) -> Result<Option<TlsConnector>, Error> {
         if !self.tls && self.ca.is_none() && self.identity.is_none() {
             return Ok(None);
         }
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(match &self.ca {
-            Some(path) => certificates(path)?,
-            None => rustls_native_certs::load_native_certs().certs,
-        });
-        let config = mainstem_tls::client().with_root_certificates(roots);
-        let config = match &self.identity {
-            None => config.with_no_client_auth(),
-            Some((chain, path)) => {
-                let key = PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|error| bad_file(path, error))?;
-                let config = config.with_client_auth_cert(certificates(chain)?, key);
-                config.map_err(|error| bad_file(path, error))?
-            }
-        };
+        let config = crate::tls::config(self.ca.as_deref(), self.identity.as_ref())
+            .map_err(|(path, error)| Error::InvalidOption(format!("{}: {error}", path.display())))?;
         Ok(Some(TlsConnector::from(Arc::new(config))))
     }
 }

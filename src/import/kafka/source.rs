@@ -5,30 +5,34 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures_util::future::try_join_all;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
-use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
-use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::offset_for_leader_epoch_request::{OffsetForLeaderPartition, OffsetForLeaderTopic};
 use kafka_protocol::messages::{
-    ApiVersionsRequest, DescribeConfigsRequest, FetchRequest, ListOffsetsRequest, MetadataRequest, MetadataResponse,
+    DescribeConfigsRequest, FindCoordinatorRequest, ListOffsetsRequest, MetadataRequest, MetadataResponse,
     OffsetForLeaderEpochRequest, TopicName,
 };
 use kafka_protocol::protocol::Request;
+use tokio::sync::Semaphore;
 use tokio_rustls::TlsConnector;
 
 use super::connection::{Connection, split_address};
+use super::fetch::FetchSize;
 use super::{Error, Login, SourceOptions, check};
 
 /// The first version of `OffsetForLeaderEpoch` that clients may use.
 const CLIENT_EPOCH_LOOKUP_FROM: i16 = 3;
 const RETRY_PERIOD: Duration = Duration::from_secs(60);
 const BACKOFF: Range<Duration> = Duration::from_millis(50)..Duration::from_secs(2);
-const FETCH_BYTES: i32 = 2 << 20;
-const READ_COMMITTED: i8 = 1;
+/// Maximum number of requests in flight, and so of connections to one broker.
+const REQUESTS_MAX: usize = 16;
+/// The number of partitions of `__consumer_offsets` that [`Source::probe_coordinators`] covers. Kafka's default is 50.
+const PROBED_PARTITIONS: u8 = 64;
+pub(super) const READ_COMMITTED: i8 = 1;
 const TOPIC_RESOURCE: i8 = 2;
 /// The special timestamps of `ListOffsets`.
 const EARLIEST: i64 = -2;
@@ -38,7 +42,7 @@ pub(super) fn topic_name(name: &str) -> TopicName {
     TopicName(name.to_owned().into())
 }
 
-fn missing(what: &str) -> Error {
+pub(super) fn missing(what: &str) -> Error {
     Error::Unavailable(format!("a response omits the {what}"))
 }
 
@@ -79,6 +83,8 @@ pub struct Source {
     /// The addresses of the brokers, by ID.
     brokers: Mutex<BTreeMap<i32, String>>,
     idle: Mutex<HashMap<String, Vec<Connection>>>,
+    requests: Semaphore,
+    pub(super) fetch_size: FetchSize,
 }
 
 impl Source {
@@ -93,6 +99,8 @@ impl Source {
             login: options.login,
             brokers: Mutex::default(),
             idle: Mutex::default(),
+            requests: Semaphore::new(REQUESTS_MAX),
+            fetch_size: FetchSize::default(),
         };
         source.metadata(Some(&[])).await?;
         Ok(source)
@@ -128,15 +136,37 @@ impl Source {
         versions: RangeInclusive<i16>,
         build: impl FnOnce(i16) -> R,
     ) -> Result<R::Response, Error> {
+        let call = async |connection: &mut Connection| {
+            let version = connection.version::<R>(versions)?;
+            connection.send(&build(version), version).await
+        };
+        self.with_connection(address, call).await
+    }
+
+    pub(super) async fn supports<R: Request>(&self, address: &str, version: i16) -> Result<bool, Error> {
+        let check = async |connection: &mut Connection| Ok(connection.version::<R>(version..=version).is_ok());
+        self.with_connection(address, check).await
+    }
+
+    pub(super) async fn with_connection<T>(
+        &self,
+        address: &str,
+        work: impl AsyncFnOnce(&mut Connection) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let _permit = self.requests.acquire().await;
         let idle = lock(&self.idle).get_mut(address).and_then(Vec::pop);
         let mut connection = match idle {
             Some(connection) => connection,
             None => Box::pin(Connection::open(address, self.tls.as_ref(), self.login.as_ref())).await?,
         };
-        let version = connection.version::<R>(versions)?;
-        let response = connection.send(&build(version), version).await?;
-        lock(&self.idle).entry(address.to_owned()).or_default().push(connection);
-        Ok(response)
+        let result = work(&mut connection).await;
+        if result.is_ok() {
+            lock(&self.idle).entry(address.to_owned()).or_default().push(connection);
+        } else {
+            // A broker that has restarted, or has ended idle sessions, has closed the other connections too.
+            lock(&self.idle).remove(address);
+        }
+        result
     }
 
     /// Describes the named topics, or all topics, through any broker.
@@ -172,7 +202,27 @@ impl Source {
         {
             return Err(Error::Unavailable("some groups have no coordinator".to_owned()));
         }
-        Ok(lock(&self.brokers).values().cloned().collect())
+        let brokers = Vec::from_iter(lock(&self.brokers).values().cloned());
+        if topics
+            .iter()
+            .any(|topic| topic.error_code == ResponseError::TopicAuthorizationFailed.code())
+        {
+            self.probe_coordinators(brokers.first().ok_or_else(|| missing("brokers"))?)
+                .await?;
+        }
+        Ok(brokers)
+    }
+
+    /// Fails if a partition of `__consumer_offsets` has no leader, for a user who may not describe that topic. Kafka assigns groups to
+    /// partitions by Java's string hash, which is consecutive for names that differ by one in their last character.
+    async fn probe_coordinators(&self, address: &str) -> Result<(), Error> {
+        let probe = async |index: u8| {
+            let group = format!("mainstem-import-{}", char::from(b'0' + index));
+            let request = FindCoordinatorRequest::default().with_key(group.into());
+            let response = self.call(address, 0..=3, |_| request).await?;
+            check(response.error_code, "the search for the coordinators of all groups")
+        };
+        try_join_all((0..PROBED_PARTITIONS).map(&probe)).await.map(drop)
     }
 
     async fn describe(&self, name: &str) -> Result<Topic, Error> {
@@ -303,13 +353,10 @@ impl Source {
             .with_replica_id((-1).into())
             .with_topics(vec![wanted]);
         self.at_leader(topic, partition, async |leader| {
-            let apis = self
-                .call(leader, 0..=0, |_| ApiVersionsRequest::default())
+            if !self
+                .supports::<OffsetForLeaderEpochRequest>(leader, CLIENT_EPOCH_LOOKUP_FROM)
                 .await?
-                .api_keys;
-            if !apis.iter().any(|api| {
-                api.api_key == OffsetForLeaderEpochRequest::KEY && api.max_version >= CLIENT_EPOCH_LOOKUP_FROM
-            }) {
+            {
                 return Ok(false);
             }
             let found = self.call(leader, 3..=4, |_| request.clone()).await?.topics.pop();
@@ -319,43 +366,6 @@ impl Source {
             check(found.error_code, &format!("the leader epochs of partition {partition}"))?;
             // The response describes the latest epoch up to the requested one that the partition has.
             Ok(found.leader_epoch != epoch as i32 || found.end_offset < end as i64)
-        })
-        .await
-    }
-
-    /// Returns at least one batch from a stable offset, or `None` if the offset is no longer in the partition.
-    pub(super) async fn fetch(
-        &self,
-        topic: &Topic,
-        partition: u32,
-        offset: u64,
-    ) -> Result<Option<PartitionData>, Error> {
-        let wanted = FetchPartition::default()
-            .with_partition(partition as i32)
-            .with_fetch_offset(offset as i64)
-            .with_partition_max_bytes(FETCH_BYTES);
-        let wanted = FetchTopic::default()
-            .with_topic(topic_name(&topic.name))
-            .with_partitions(vec![wanted]);
-        let request = FetchRequest::default()
-            .with_max_wait_ms(500)
-            .with_min_bytes(1)
-            .with_max_bytes(FETCH_BYTES)
-            .with_isolation_level(READ_COMMITTED)
-            .with_topics(vec![wanted]);
-        self.at_leader(topic, partition, async |leader| {
-            let mut response = self.call(leader, 4..=12, |_| request.clone()).await?;
-            check(response.error_code, "Fetch")?;
-            let data = response.responses.pop().and_then(|mut topic| topic.partitions.pop());
-            let data = data.ok_or_else(|| missing("partition"))?;
-            if data.error_code == ResponseError::OffsetOutOfRange.code() {
-                return Ok(None);
-            }
-            check(data.error_code, &format!("offset {offset} of partition {partition}"))?;
-            if data.records.as_ref().is_none_or(|records| records.is_empty()) {
-                return Err(missing(&format!("records at offset {offset} of partition {partition}")));
-            }
-            Ok(Some(data))
         })
         .await
     }

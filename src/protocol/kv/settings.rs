@@ -10,7 +10,7 @@ use crate::wire::v1;
 const MARKER_TTL_DEFAULT: Duration = Duration::from_hours(1);
 /// The deduplication window of a bucket. It is longer than the time for which the client retries a write.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(60);
-/// The highest limit on message IDs that every release accepts. From cluster version 5, the server raises it.
+/// The limit on message IDs that a client requests for a bucket. The server raises it.
 const DUPLICATE_IDS_MAX: u32 = 1_000_000;
 
 /// The settings of a bucket. Set the fields directly, or use the methods as a builder.

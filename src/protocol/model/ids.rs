@@ -108,11 +108,6 @@ impl TimeUs {
     pub const fn plus_us(self, us: u64) -> Self {
         Self(self.0.saturating_add(us))
     }
-
-    /// Subtracts `us` microseconds, saturating at the Unix epoch.
-    pub const fn minus_us(self, us: u64) -> Self {
-        Self(self.0.saturating_sub(us))
-    }
 }
 
 impl GroupId {

@@ -32,7 +32,7 @@ limits! {
     // ---- messages and batches
     SUBJECT_BYTES_MAX: usize = 2_048, "subject_bytes_max", "Length of a subject or filter. Subjects are keys of the subject index.";
     SHORT_SUBJECT_BYTES_MAX: usize = 255, "short_subject_bytes_max", "Length of a subject in version 1 of the batch \
-        format, of a subject or filter below cluster version 4, and of a filter in a grant.";
+        format, and of a filter in a grant.";
     KEY_BYTES_MAX: usize = 1_024, "key_bytes_max", "Length of a partition key. The key is stored with every message.";
     MESSAGE_ID_BYTES_MAX: usize = 255, "message_id_bytes_max", "Length of a message ID. The batch format stores the length in one byte.";
     HEADERS_MAX: usize = 64, "headers_max", "Headers per message. Header lookups are linear.";
@@ -140,7 +140,7 @@ limits! {
 
     // ---- admin
     REQUEST_MEMORY_US: u64 = 600_000_000, "request_memory_us", "How long the response to a request ID is cached for retries (10 minutes).";
-    REQUESTS_MAX: usize = 100_000, "requests_max", "Cached responses to request IDs, plus one per stream from cluster version 4. They are kept in memory.";
+    REQUESTS_MAX: usize = 100_000, "requests_max", "Cached responses to request IDs, plus one per stream. They are kept in memory.";
     REQUESTS_BYTES_MAX: usize = 64 * MIB, "requests_bytes_max", "Total size of the cached responses to request IDs. They are kept in memory.";
     REQUEST_ID_BYTES_MAX: usize = 128, "request_id_bytes_max", "Length of a request ID, which is typically a UUID.";
     PAGE_SIZE_MAX: u32 = 1_000, "page_size_max", "Items per page of a list call. A page must fit in one gRPC message.";

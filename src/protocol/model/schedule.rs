@@ -10,6 +10,9 @@ use super::instruction::{span_text, span_us};
 pub const SCHEDULE: &str = "Mainstem-Schedule";
 /// The header that holds the subject to deliver on. The default is the message's own subject.
 pub const TARGET: &str = "Mainstem-Schedule-Target";
+/// The header in which the server records the publisher of a repeating schedule, as `CLUSTER/USER`, so that mirrors and
+/// backups have it. The name of an operator ends with another slash.
+pub const OWNER: &str = "Mainstem-Schedule-Owner";
 
 /// The delivery time of a scheduled message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +73,9 @@ pub fn waits(headers: Headers<'_>) -> bool {
 
 /// Returns whether this is a scheduling header. Such headers are removed from the delivered message.
 pub fn is_of_schedule(name: &str) -> bool {
-    name.eq_ignore_ascii_case(SCHEDULE) || name.eq_ignore_ascii_case(TARGET)
+    [SCHEDULE, TARGET, OWNER]
+        .iter()
+        .any(|header| name.eq_ignore_ascii_case(header))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::limits::{SHORT_SUBJECT_BYTES_MAX, SUBJECT_BYTES_MAX};
+use super::limits::SUBJECT_BYTES_MAX;
 
 /// The reason why a subject or filter is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -10,8 +10,8 @@ pub enum SubjectError {
     /// The text is empty.
     #[error("the subject is empty; it must have 1-{SUBJECT_BYTES_MAX} bytes")]
     Empty,
-    /// Longer than 2,048 bytes, or longer than 255 bytes below cluster version 4.
-    #[error("the subject has {bytes} bytes; {}", length_rule(*bytes))]
+    /// Longer than 2,048 bytes.
+    #[error("the subject has {bytes} bytes; at most {SUBJECT_BYTES_MAX} are allowed")]
     TooLong { bytes: usize },
     /// The text has consecutive dots, or starts or ends with a dot.
     #[error("the subject has an empty token at byte {at}; tokens separated by '.' must not be empty")]
@@ -31,15 +31,6 @@ pub enum SubjectError {
     /// Not UTF-8.
     #[error("the subject is not UTF-8")]
     NotUtf8,
-}
-
-/// Describes the limit that a subject of this length exceeds.
-fn length_rule(bytes: usize) -> String {
-    if bytes > SUBJECT_BYTES_MAX {
-        format!("at most {SUBJECT_BYTES_MAX} are allowed")
-    } else {
-        format!("more than {SHORT_SUBJECT_BYTES_MAX} need cluster version 4; see `mainstem cluster upgrade`")
-    }
 }
 
 const PLAIN: u8 = 0;

@@ -1,6 +1,6 @@
 //! Encodes [`JetStreamSettings`] as keys of a stream's metadata.
 //!
-//! The catalog, backups and releases up to 0.2.0 have the settings only in this form, so it must not change.
+//! The catalog and backups have the settings only in this form, so it must not change.
 
 use std::collections::BTreeMap;
 

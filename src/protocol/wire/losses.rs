@@ -7,6 +7,8 @@ use super::v1::{DiscardPolicy, StreamSpec};
 pub enum Loss {
     /// Those that are older than this number of microseconds.
     OlderThan(u64),
+    /// Scheduled messages that would reach the age limit before they are due.
+    Scheduled,
     /// All but the newest bytes of each shard.
     BeyondBytes(u64),
     /// All but the newest messages of each shard.
@@ -38,8 +40,10 @@ pub fn of_edit(old: &StreamSpec, new: &StreamSpec) -> Vec<Loss> {
             is_sooner.is_some() || (new.compact_by_key && !old.compact_by_key)
         }
     };
+    let max_age_us = lowered(|spec| spec.limits?.max_age_us);
     let losses = [
-        lowered(|spec| spec.limits?.max_age_us).map(Loss::OlderThan),
+        max_age_us.map(Loss::OlderThan),
+        (max_age_us.is_some() && old.allow_schedules).then_some(Loss::Scheduled),
         lowered(|spec| if_trimming(spec, spec.limits?.max_bytes)).map(Loss::BeyondBytes),
         lowered(|spec| if_trimming(spec, spec.limits?.max_messages)).map(Loss::BeyondMessages),
         lowered(|spec| Some(spec.max_per_subject.into())).map(|_| Loss::BeyondHistory(new.max_per_subject)),

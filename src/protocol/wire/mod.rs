@@ -7,17 +7,19 @@ pub mod codec;
 mod convert_partition;
 mod durability;
 pub mod jetstream_keys;
+mod lag;
 #[doc(hidden)]
 pub mod losses;
 pub mod options;
 mod pending;
+pub mod successor;
 pub mod topics;
 pub mod unary;
 mod version;
 
 pub use code::code_name;
 pub use codec::{ProtobufCodec, ServerCodec, TOO_MANY_VALUES};
-pub use version::{Requirement, VERSION_2, VERSION_3, newer_settings, option_features, requirement, version_feature};
+pub use version::{Requirement, VERSION_2, VERSION_3, option_features, requirement, version_feature};
 
 use crate::model::access::ApiKey;
 

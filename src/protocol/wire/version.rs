@@ -1,10 +1,9 @@
-//! Features added after cluster version 1. Older servers ignore unknown fields and execute the rest of the request, so
-//! clients must check for these features first.
+//! The features that servers report. A server ignores unknown fields and executes the rest of the request, so clients
+//! must check for these features first.
 
 use std::collections::BTreeSet;
 
 use super::options::{BASE_VERSION, CONSUMER, STREAM, SpecOption};
-use super::v1::StreamSpec;
 
 /// The feature reported by servers that support the requests added in cluster version 2. They reject those requests
 /// until that version is active.
@@ -53,16 +52,11 @@ pub fn requirement<S>(table: &[SpecOption<S>], spec: &S, mask: Option<&[String]>
     })
 }
 
-/// Returns the names of the settings in `spec` that cluster version 1 does not have.
-pub fn newer_settings(spec: &StreamSpec) -> Vec<&'static str> {
-    requirement(STREAM, spec, None).map_or_else(Vec::new, |required| required.settings)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::feature::Feature;
-    use crate::wire::v1::Limits;
+    use crate::wire::options::V2;
+    use crate::wire::v1::{Limits, StreamSpec};
 
     #[test]
     fn request_requires_the_version_of_its_newest_option() {
@@ -76,9 +70,8 @@ mod tests {
         let mut spec = StreamSpec::default();
         assert_eq!(required(&spec, None), None);
         spec.allow_ttl = true;
-        let extended = Feature::ExtendedStreamOptions.version();
-        assert_eq!(required(&spec, None), Some((extended, "allow_ttl".into())));
-        assert_eq!(version_feature(extended), VERSION_2);
+        assert_eq!(required(&spec, None), Some((V2, "allow_ttl".into())));
+        assert_eq!(version_feature(V2), VERSION_2);
         spec.limits = Some(Limits {
             max_bytes: Some(1),
             ..Limits::default()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ipaddress
-import json
 import re
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -11,10 +10,10 @@ from pathlib import Path
 
 from mainstem.errors import invalid
 from mainstem.messages import time_of
+from mainstem.text import read_file
 from mainstem.v1 import access_pb2 as access
 
 _KEY = re.compile(r"mst_[a-z0-9]{6}_[A-Za-z0-9_-]{43}")
-_KEY_FILE_BYTES_MAX = 4_096
 
 
 @dataclass(frozen=True)
@@ -38,14 +37,7 @@ class ApiKey:
         if _KEY.search(str(path)):
             raise invalid("key_file must be a path, but contains an API key: pass it as key instead")
         origin = f"the key file {str(path)!r}"
-        try:
-            with Path(path).open("rb") as file:
-                content = file.read(_KEY_FILE_BYTES_MAX)
-        except OSError as error:
-            raise invalid(f"{origin} cannot be read: {error.strerror}") from error
-        # Output redirection in Windows PowerShell writes UTF-16. A key starts with ASCII, as JSON does.
-        encoding = json.detect_encoding(content)
-        return cls.parse(content.decode(encoding, errors="replace"), origin)
+        return cls.parse(read_file(path, origin), origin)
 
     @property
     def header(self) -> tuple[str, str]:

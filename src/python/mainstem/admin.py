@@ -541,7 +541,7 @@ class ConsumerInfo:
             ack_wait=timedelta(microseconds=found.spec.ack_wait_us or ACK_WAIT_US),
             max_deliver=found.spec.max_deliver or None,
             pending=sum(shard.pending for shard in shards),
-            behind=sum(max(shard.tail - shard.next, 0) for shard in shards),
+            behind=sum(max(shard.tail - shard.next - shard.unused, 0) for shard in shards),
             dead_letters=sum(shard.dead_letters for shard in shards),
             proto=found,
         )

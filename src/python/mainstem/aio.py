@@ -20,7 +20,7 @@ from mainstem.combiner import Combiner, acks_of, call_publish
 from mainstem.config import DEFAULT_SERVER, Config, ConnectionState
 from mainstem.connection import Connection, Repeat
 from mainstem.consumer import Consumer, DeadLetter, Delivery
-from mainstem.errors import MainstemError, MessageNotFound, error_of, invalid, may_be_unknown_method
+from mainstem.errors import MainstemError, MessageNotFound, error_of, invalid
 from mainstem.feed import ConsumerOptions
 from mainstem.lock import Lock
 from mainstem.messages import (
@@ -183,7 +183,7 @@ class Client(Live):
             request.expect.last_sequence = expect_last_sequence
         for subject, sequence in (expect or {}).items():
             request.expect.subjects.add(subject=subject, last_sequence=sequence)
-        return acks_of(await call_publish(self._connection, request, newer="an atomic publish"))
+        return acks_of(await call_publish(self._connection, request))
 
     async def increment(self, stream: str, subject: str, by: int = 1) -> int:
         """Adds `by` to the counter of a subject, exactly once, and returns the new total.
@@ -193,7 +193,7 @@ class Client(Live):
         """
         message = Message(subject, id=uuid.uuid4().hex, headers={"Mainstem-Increment": str(by)})
         request = publish_pb2.PublishRequest(stream=stream, messages=[message.to_proto()])
-        return (await call_publish(self._connection, request, newer="a counter")).acks[0].total
+        return (await call_publish(self._connection, request)).acks[0].total
 
     async def publish_many(self, stream: str, messages: Messages) -> list[Ack]:
         """Publishes messages in batches, without duplicates, and returns their acks in the same order.
@@ -340,16 +340,7 @@ class Client(Live):
         """Creates a stream. Succeeds if an identical stream exists."""
         spec, _ = stream_spec(self._namespace, name, settings)
         request = admin.CreateStreamRequest(spec=spec, request_id=_request_id())
-        # An older server can ignore retention by limits and a first sequence of 1, which are its defaults.
-        newer = ", ".join(
-            field.name
-            for field, value in spec.ListFields()
-            if field.number >= spec.SOURCES_FIELD_NUMBER
-            and (field.name not in ("retention", "first_sequence") or value > 1)
-        )
-        is_added = any(field.number >= spec.STANDBY_FIELD_NUMBER for field, _ in spec.ListFields())
-        created = await self._connection.call(rpc.CREATE_STREAM, request, newer=newer, version=5 if is_added else 2)
-        return StreamInfo.of(created.stream)
+        return StreamInfo.of((await self._connection.call(rpc.CREATE_STREAM, request)).stream)
 
     async def ensure_stream(self, name: str, **settings: Unpack[NewStreamSettings]) -> StreamInfo:
         """Like `create_stream`, but applies the settings that have changed since the last call, and keeps other edits.
@@ -358,12 +349,7 @@ class Client(Live):
         """
         spec, _ = stream_spec(self._namespace, name, settings)
         request = admin.CreateStreamRequest(spec=spec, request_id=_request_id())
-        try:
-            return StreamInfo.of((await self._connection.call(rpc.ENSURE_STREAM, request)).stream)
-        except MainstemError as error:
-            if not may_be_unknown_method(error):
-                raise
-        return await self.create_stream(name, **settings)
+        return StreamInfo.of((await self._connection.call(rpc.ENSURE_STREAM, request)).stream)
 
     async def update_stream(
         self, name: str, *, expected_revision: int | None = None, **settings: Unpack[StreamSettings]
@@ -443,7 +429,7 @@ class Client(Live):
         request = admin.PurgeStreamRequest(
             namespace=self._namespace, name=stream, only_sequence=sequence, shards=[shard], request_id=_request_id()
         )
-        response = await self._connection.call(rpc.PURGE_STREAM, request, newer="removing a single message")
+        response = await self._connection.call(rpc.PURGE_STREAM, request)
         return response.purged_messages > 0
 
     # ---- buckets
@@ -541,8 +527,7 @@ class Client(Live):
     ) -> ConsumerInfo:
         spec, _ = consumer_spec(self._namespace, stream, name, settings)
         request = wire.CreateConsumerRequest(spec=spec, ensure=ensure)
-        newer = "strict_order" if spec.strict_order else ""
-        response = await self._connection.call(rpc.CREATE_CONSUMER, request, newer=newer, version=5)
+        response = await self._connection.call(rpc.CREATE_CONSUMER, request)
         return ConsumerInfo.of(response.consumer)
 
     async def update_consumer(self, stream: str, name: str, **settings: Unpack[ConsumerSettings]) -> ConsumerInfo:

@@ -23,12 +23,10 @@ from mainstem.errors import (
     Truncated,
     closed,
     invalid,
-    may_be_unknown_method,
 )
 from mainstem.lock import Lock
 from mainstem.messages import (
     SUBJECT_BYTES_MAX,
-    Ack,
     Bytes,
     Rollup,
     Span,
@@ -84,7 +82,7 @@ def stream_of(bucket: str) -> str:
 
 
 def stream_settings(bucket: str, settings: BucketSettings) -> NewStreamSettings:
-    """Returns the settings of the stream that stores a bucket. An older server relies on the client for them."""
+    """Returns the settings of the stream that stores a bucket."""
     for setting in settings.keys() - BucketSettings.__annotations__.keys():
         raise TypeError(f"a bucket has no setting {setting!r}")
     history = settings.get("history", 1)
@@ -112,10 +110,9 @@ def stream_settings(bucket: str, settings: BucketSettings) -> NewStreamSettings:
 
 
 async def create_bucket(client: Client, name: str, settings: BucketSettings) -> None:
-    stream, fallback = stream_of(name), stream_settings(name, settings)
-    spec, _ = stream_spec(client._namespace, stream, fallback)
-    # The service does not create buckets that are too small for expiry markers. An older one ignores `durability`.
-    if spec.HasField("delete_marker_ttl_us") and not spec.durability:
+    stream, of_stream = stream_of(name), stream_settings(name, settings)
+    spec, _ = stream_spec(client._namespace, stream, of_stream)
+    if spec.HasField("delete_marker_ttl_us"):
         request = key_value_pb2.CreateBucketRequest(
             namespace=spec.namespace,
             bucket=name,
@@ -125,14 +122,12 @@ async def create_bucket(client: Client, name: str, settings: BucketSettings) -> 
             max_age_us=spec.limits.max_age_us if spec.limits.HasField("max_age_us") else None,
             marker_ttl_us=spec.delete_marker_ttl_us,
             max_value_bytes=settings.get("max_value_bytes"),
+            durability=spec.durability,
         )
-        try:
-            await client._connection.call(rpc.CREATE_BUCKET, request)
-            return
-        except MainstemError as error:
-            if not may_be_unknown_method(error):
-                raise
-    await client.create_stream(stream, **fallback)
+        await client._connection.call(rpc.CREATE_BUCKET, request)
+    else:
+        # The service does not create buckets that are too small for expiry markers.
+        await client.create_stream(stream, **of_stream)
 
 
 @dataclass(frozen=True)
@@ -211,14 +206,6 @@ class Bucket:
             return None
         return self._entry(StoredMessage.from_proto(response.message))
 
-    async def _max_age_us(self) -> int:
-        """Returns the maximum age of values, or 0. The writer decides, because a mirror can have other limits."""
-        describe = admin_pb2.GetStreamRequest(namespace=self._client._namespace, name=self.stream)
-        stream = (await self._connection.call(rpc.GET_STREAM, describe)).stream
-        if stream.written_in:
-            stream = (await self._connection.linked(stream.written_in).call(rpc.GET_STREAM, describe)).stream
-        return stream.spec.limits.max_age_us
-
     async def get(self, key: str, *, from_writer: bool = False) -> Entry | None:
         """Returns the current value of a key, or None. With `from_writer`, the bucket's writer serves the read."""
         entry = await self.last_entry(key, from_writer=from_writer)
@@ -244,7 +231,7 @@ class Bucket:
             return (await self._connection.call(rpc.PUT_KEY, request, repeat=Repeat.BY_ID, stream=self.stream)).revision
         except MainstemError as error:
             # Unlike the service, this library accepts a TTL in a bucket without expiry markers.
-            if not may_be_unknown_method(error) and error.reason != "HEADER_NOT_ALLOWED":
+            if error.reason != "HEADER_NOT_ALLOWED":
                 raise
         revision, retries = 0, Retries(self._connection.config.retry_for)
         while True:
@@ -280,16 +267,9 @@ class Bucket:
     async def _write(
         self, key: str, value: Bytes, revision: int | None, *, ttl: Span | None = None, operation: str = ""
     ) -> int:
-        ack = await self._publish(key, value, revision, ttl=ttl, operation=operation)
-        # A retried write has no sequence if it was already replaced. Any outdated revision is equivalent then.
-        return ack.sequence or 1
-
-    async def _publish(
-        self, key: str, value: Bytes, revision: int | None, *, ttl: Span | None = None, operation: str = ""
-    ) -> Ack:
         # Without the rollup, an older value would reappear when this one expires.
         rollup: Rollup | None = None if ttl is None else "subject"
-        return await self._client.publish(
+        ack = await self._client.publish(
             self._subject(key),
             value,
             stream=self.stream,
@@ -299,6 +279,8 @@ class Bucket:
             rollup=rollup,
             expect_last_subject_sequence=revision,
         )
+        # A retried write has no sequence if it was already replaced. Any outdated revision is equivalent then.
+        return ack.sequence or 1
 
     async def history(self, key: str) -> list[Entry]:
         """Returns the retained revisions of a key, oldest first, including deletions."""
@@ -362,8 +344,6 @@ class Watch(Sequential[Entry]):
         self._revisions: dict[str, int] = {}
         # Until the reader has caught up: the reported keys that it has not confirmed. Afterwards None.
         self._unconfirmed: set[str] | None = set()
-        # An older server replays the history, which is reduced to the last revision of each key here.
-        self._replayed: dict[str, Entry] = {}
         self._resyncs = Retries(_RESYNC_SECONDS)
         self._reader = self._read("new" if from_now else "beginning")
 
@@ -428,24 +408,15 @@ class Watch(Sequential[Entry]):
             if has_messages:
                 while message := self._reader.take():
                     entry = self._bucket._entry(message)
+                    if not self._starts_with_values:
+                        self._buffer.append(entry)
                     # Compaction replaces the marker of a key whose deletion was already reported.
-                    is_live = entry.key in self._revisions or entry.key in self._replayed
-                    if is_live or not self._starts_with_values or message.header(_OPERATION) != b"PURGE":
-                        self._receive(entry)
+                    elif entry.key in self._revisions or message.header(_OPERATION) != b"PURGE":
+                        self._report(entry)
             elif self._reader.caught_up and not self._caught_up:
                 self._finish_snapshot()
             else:
                 return False
-
-    def _receive(self, entry: Entry) -> None:
-        if not self._starts_with_values:
-            self._buffer.append(entry)
-        elif self._unconfirmed is None or self._reader.is_snapshot:
-            self._report(entry)
-        else:
-            self._replayed.pop(entry.key, None)
-            if entry.value is not None:
-                self._replayed[entry.key] = entry
 
     def _report(self, entry: Entry) -> None:
         if self._unconfirmed:
@@ -460,9 +431,6 @@ class Watch(Sequential[Entry]):
 
     def _finish_snapshot(self) -> None:
         self._resyncs.reset()
-        for entry in self._replayed.values():
-            self._report(entry)
-        self._replayed.clear()
         missing, self._unconfirmed = sorted(self._unconfirmed or ()), None
         for key in missing:
             self._report(Entry(key, None, 0, 0))

@@ -4,16 +4,26 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import re
 import ssl
+import tempfile
+from collections.abc import Iterator
 from datetime import datetime, timezone
 from pathlib import Path
 
 import grpc
 
 from mainstem.errors import MainstemError, invalid
+from mainstem.text import decode, read_file
 
 Pem = str | Path | bytes
 """The path of a PEM file, or its content as bytes."""
+
+_KINDS = ("certificate", "private key", "certificate")
+_SECTIONS = {
+    "certificate": re.compile(r"^-----BEGIN (TRUSTED |X509 )?CERTIFICATE-----", re.MULTILINE),
+    "private key": re.compile(r"^-----BEGIN (\w+ )?PRIVATE KEY-----", re.MULTILINE),
+}
 
 
 class Certificates:
@@ -21,7 +31,7 @@ class Certificates:
 
     def __init__(self, roots: Pem | None, key: Pem | None, chain: Pem | None) -> None:
         self._sources = [Path(one).absolute() if isinstance(one, str | Path) else one for one in (roots, key, chain)]
-        self._contents = [_read(source) for source in (roots, key, chain)]
+        self._contents = list(map(_read, (roots, key, chain), _KINDS))
         self._credentials = grpc.ssl_channel_credentials(*self._contents)
 
     def current(self) -> grpc.ChannelCredentials:
@@ -29,12 +39,13 @@ class Certificates:
         with contextlib.suppress(MainstemError, OSError):
             # A pipe can be read only once.
             files = [one if isinstance(one, Path) and one.is_file() else None for one in self._sources]
-            contents = [_read(file) or known for file, known in zip(files, self._contents, strict=True)]
+            contents = [new or known for new, known in zip(map(_read, files, _KINDS), self._contents, strict=True)]
             if contents != self._contents:
                 _, key, chain = files
                 if key and chain:
                     # During a renewal, the certificate may not match the key yet.
-                    ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(chain, key, password="")
+                    with _plain(chain, contents[2]) as chain, _plain(key, contents[1]) as key:
+                        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(chain, key, password="")
                 self._contents, self._credentials = contents, grpc.ssl_channel_credentials(*contents)
         return self._credentials
 
@@ -47,13 +58,31 @@ class Certificates:
         return failure
 
 
-def _read(source: Pem | None) -> bytes | None:
-    if source is None or isinstance(source, bytes):
-        return source
-    try:
-        return Path(source).read_bytes()
-    except OSError as error:
-        raise invalid(f"the PEM file {str(source)!r} cannot be read: {error.strerror}") from error
+def _read(source: Pem | None, kind: str) -> bytes | None:
+    """Returns PEM as UTF-8. gRPC would report an unusable file only as a failed connection."""
+    if source is None:
+        return None
+    origin = f"the PEM {kind}" if isinstance(source, bytes) else f"the PEM file {str(source)!r}"
+    text = decode(source, origin) if isinstance(source, bytes) else read_file(source, origin)
+    # A bundle keeps the byte order mark of each file that it was concatenated from.
+    text = text.replace("\ufeff", "\n")
+    if kind == "private key" and re.search("BEGIN ENCRYPTED PRIVATE KEY|Proc-Type: 4,ENCRYPTED", text):
+        raise invalid(f"{origin} is encrypted: `openssl pkey -in FILE` decrypts it")
+    if not _SECTIONS[kind].search(text):
+        raise invalid(f"{origin} has no usable {kind}")
+    return text.encode()
+
+
+@contextlib.contextmanager
+def _plain(path: Path, decoded: bytes | None) -> Iterator[Path]:
+    """A file that `ssl` can read. It is a private copy if decoding has changed the content."""
+    if decoded is None or path.read_bytes() == decoded:
+        yield path
+        return
+    with tempfile.TemporaryDirectory() as directory:
+        copy = Path(directory, path.name)
+        copy.write_bytes(decoded)
+        yield copy
 
 
 def _split(der: bytes) -> tuple[bytes, bytes]:

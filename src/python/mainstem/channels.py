@@ -149,7 +149,6 @@ class Address:
         self.given = given
         self.wanted = True
         self.failed_at = -AVOID_SECONDS
-        self.forwards_until = 0.0
         self.probe: asyncio.Task[bool] | None = None
         """The latest liveness probe, which all calls and sessions share."""
         self.probed_at = 0.0

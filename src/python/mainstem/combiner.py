@@ -30,7 +30,6 @@ _REJECTIONS = {
     StatusCode.OUT_OF_RANGE,
     StatusCode.PERMISSION_DENIED,
     StatusCode.RESOURCE_EXHAUSTED,
-    StatusCode.UNIMPLEMENTED,
 }
 
 _Route = tuple[str, str]
@@ -43,7 +42,6 @@ async def call_publish(
     connection: Connection,
     request: publish_pb2.PublishRequest,
     *,
-    newer: str = "",
     earlier: tuple[float, float] | None = None,
 ) -> publish_pb2.PublishResponse:
     """Sends a request, and retries it after an unknown outcome if its messages have ids."""
@@ -59,7 +57,6 @@ async def call_publish(
         repeat=Repeat.BY_ID if has_ids else Repeat.UNSAFE,
         stream=request.stream,
         again=again,
-        newer=newer,
         earlier=earlier,
     )
     if response.HasField("leader"):
@@ -90,13 +87,12 @@ class Combiner:
         self._in_flight: Counter[_Group] = Counter()
         self._open: dict[_Group, _Batch] = {}
         self._split_routes: set[_Route] = set()
-        self._is_supported = True
 
     async def publish(self, stream: str, message: Message, expect: publish_pb2.Expectation | None) -> Ack:
         self._connection.check_loop()
         size = len(message.payload) + sum(len(value) for _, value in message.headers)
         has_instructions = any(name.lower().startswith("mainstem-") for name, _ in message.headers)
-        if expect is not None or has_instructions or size >= _BYTES_MAX or not self._is_supported:
+        if expect is not None or has_instructions or size >= _BYTES_MAX:
             return await self._publish_alone(stream, message, expect)
         route = (stream, "" if stream else message.subject.partition(".")[0])
         subject, key = (message.subject, message.key) if route in self._split_routes else ("", None)
@@ -158,10 +154,10 @@ class Combiner:
             request = publish_pb2.PublishRequest(stream=stream, atomic=True)
             request.messages.extend(message.to_proto() for message, _ in entries)
             try:
-                response = await call_publish(self._connection, request, newer="an atomic publish")
+                response = await call_publish(self._connection, request)
             except MainstemError as error:
                 is_unknown = error.retry is Retry.MAY_HAVE_HAPPENED
-                if (error.code not in _REJECTIONS and error.reason != "NOT_READY") or (is_unknown and not has_ids):
+                if error.code not in _REJECTIONS or (is_unknown and not has_ids):
                     raise
                 self._learn(route, error)
                 earlier = begun if is_unknown else None
@@ -180,9 +176,7 @@ class Combiner:
         await asyncio.gather(*(alone(*entry) for entry in entries))
 
     def _learn(self, route: _Route, rejection: MainstemError) -> None:
-        if rejection.code is StatusCode.UNIMPLEMENTED or rejection.reason == "NOT_READY":
-            self._is_supported = False
-        elif rejection.reason in ("SEVERAL_SHARDS", "SUBJECT_NOT_IN_STREAM"):
+        if rejection.reason in ("SEVERAL_SHARDS", "SUBJECT_NOT_IN_STREAM"):
             if len(self._split_routes) >= _ROUTES_MAX:
                 self._split_routes.clear()
             self._split_routes.add(route)

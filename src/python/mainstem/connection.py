@@ -22,7 +22,7 @@ from mainstem import rpc
 from mainstem.batch import session_metadata
 from mainstem.channels import AVOID_SECONDS, Address, Link
 from mainstem.config import ClientSettings, Config, ConnectionState
-from mainstem.errors import AccessDenied, MainstemError, Retry, Unavailable, closed, error_of, error_of_rpc, lost
+from mainstem.errors import AccessDenied, MainstemError, Retry, Unavailable, closed, error_of_rpc, lost
 from mainstem.fork import check_process
 from mainstem.rpc import A, Q
 from mainstem.session import PROBE_DELAY, Session, away
@@ -95,7 +95,6 @@ class Connection(Live):
         # The addresses at which a call has succeeded.
         self._accepted: set[str] = set()
         self._discovered_at = -_DISCOVERY_INTERVAL
-        self._has_version_2 = False
         self._has_skipped_address = False
         self._quota_warning_at = 0.0
         self._closed = False
@@ -319,36 +318,9 @@ class Connection(Live):
     async def _probe(self, address: Address) -> admin.GetServerInfoResponse | None:
         """Returns the server's info, or None if the call fails."""
         try:
-            return await self._own_info(address)
+            return await self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), _PROBE_TIMEOUT, here=True)
         except MainstemError:
             return None
-
-    async def _own_info(self, address: Address) -> admin.GetServerInfoResponse:
-        return await self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), _PROBE_TIMEOUT, here=True)
-
-    async def _check_forwarding(self, address: Address) -> None:
-        """Checks that the server can forward calls. An older server would execute them in its own cluster."""
-        if not self.config.cluster or time.monotonic() < address.forwards_until:
-            return
-        try:
-            info = await self._own_info(address)
-        except MainstemError as error:
-            raise error.copy(retry=Retry.DID_NOT_HAPPEN) if may_repeat(error) else error from None
-        if "linked-clusters" not in info.features:
-            message = f"node {info.node_name!r} is too old to forward calls to other clusters"
-            raise error_of(message, "UNIMPLEMENTED", Retry.CANNOT_WORK.value, StatusCode.UNIMPLEMENTED)
-        address.forwards_until = time.monotonic() + _DISCOVERY_INTERVAL
-
-    async def _require_version(self, address: Address, version: int, what: str) -> None:
-        """Checks for a cluster version. An older server would ignore new fields, and could purge all messages."""
-        info = await self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), _PROBE_TIMEOUT)
-        if f"cluster-version-{version}" not in info.features:
-            message = (
-                f"node {info.node_name!r} is too old for {what}, so the request was not sent: upgrade every node "
-                "first, and check the result with `mainstem cluster upgrade`"
-            )
-            raise error_of(message, "UNIMPLEMENTED", Retry.CANNOT_WORK.value, StatusCode.UNIMPLEMENTED)
-        self._has_version_2 = info.cluster_version >= 2
 
     def check_liveness(self, address: Address, max_age: float = _PROBE_INTERVAL) -> asyncio.Task[bool]:
         """Returns a shared task whose result is true if the server is silent. Closing the client cancels it.
@@ -427,8 +399,6 @@ class Connection(Live):
     ) -> A:
         """Makes one attempt. `here` addresses the server itself even if this connection targets a linked cluster."""
         deadline = time.monotonic() + timeout
-        if not here:
-            await self._check_forwarding(address)
         channel = await self._ready(address)
         timeout = deadline - time.monotonic()
         call = channel.unary_unary(
@@ -454,7 +424,6 @@ class Connection(Live):
         """Makes one attempt, aborting it early if the server fails a probe so that another server can be tried."""
         deadline = time.monotonic() + timeout
         # Connect first, because a request that was not sent can always go to another server.
-        await self._check_forwarding(address)
         await self._ready(address)
         call = asyncio.ensure_future(self._unary(address, method, request, deadline - time.monotonic()))
         try:
@@ -477,8 +446,6 @@ class Connection(Live):
         stream: str = "",
         wait: float = 0.0,
         again: Callable[[float], None] | None = None,
-        newer: str = "",
-        version: int = 2,
         earlier: tuple[float, float] | None = None,
     ) -> A:
         """Makes a call, retrying when that is safe. Every address is tried at least once.
@@ -486,7 +453,6 @@ class Connection(Live):
         - `wait`: the seconds for which a long poll waits, in total over all attempts. This time counts towards neither
           the timeout nor `retry_for`.
         - `again`: called with the seconds since the first attempt, before retrying an unknown outcome.
-        - `newer`: describes the part of the request that requires the cluster version `version`.
         - `earlier`: the monotonic and wall-clock time of an earlier request that may have had the same effect.
         """
         started, wall = earlier or (time.monotonic(), time.time())
@@ -510,9 +476,6 @@ class Connection(Live):
             attempt = self._unary if len(self.servers) == 1 else self._unary_with_probe
             attempted_at = time.monotonic()
             try:
-                # Publishes are frequent, so skip the check once version 2 is known to be active.
-                if newer and not (self._has_version_2 and method.path == rpc.PUBLISH.path):
-                    await self._require_version(address, version, newer)
                 try:
                     wait = rpc.limit_wait(request, wait_until - time.monotonic())
                     answer = await attempt(address, method, request, self.config.timeout + wait)
@@ -521,9 +484,7 @@ class Connection(Live):
                     if not linked:
                         raise
                     wait = max(wait_until - time.monotonic(), 0.0)
-                    there = linked.call(
-                        method, request, repeat=repeat, stream=stream, wait=wait, again=repeated, newer=newer
-                    )
+                    there = linked.call(method, request, repeat=repeat, stream=stream, wait=wait, again=repeated)
                     answer = await _await_redirected(there)
             except MainstemError as error:
                 self.move_on(address, error)
@@ -608,7 +569,6 @@ class Connection(Live):
         session: Session[Q, A] = Session(self, address, link)
         try:
             try:
-                await self._check_forwarding(address)
                 channel = await self._ready(address, link)
             except MainstemError as error:
                 self.move_on(address, error)

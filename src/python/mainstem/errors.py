@@ -248,8 +248,3 @@ def timed_out(message: str) -> TimedOut:
 def closed(what: str, retry: Retry = Retry.CANNOT_WORK) -> Closed:
     """Creates the error for using a closed object."""
     return Closed(f"the {what} is closed", reason="CLOSED", retry=retry)
-
-
-def may_be_unknown_method(error: MainstemError) -> bool:
-    """Whether the server may be too old for a method. A linked cluster denies methods that it does not know."""
-    return isinstance(error, Unsupported) or error.reason == "REMOTE_DENIED"

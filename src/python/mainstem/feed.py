@@ -380,10 +380,7 @@ class Feed(Generic[D]):
     def _label_deliveries(
         self, messages: Iterable[Delivered], delivery: wire.ConsumeBatch | wire.Delivery, session: int, token: bytes
     ) -> None:
-        attempt, delay, steps = delivery.attempt, delivery.retry_delay_us, self._spec.backoff_us
-        if steps and not delivery.HasField("retry_delay_us"):
-            # An older server leaves the back-off to the client.
-            delay = steps[min(attempt, len(steps)) - 1]
+        attempt, delay = delivery.attempt, delivery.retry_delay_us
         for message in messages:
             message.attempt, message.session, message.retry_delay_us = attempt, session, delay
             message.is_settled, message._token = False, token

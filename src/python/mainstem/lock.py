@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import re
 import time
 import uuid
 from typing import TYPE_CHECKING
 
 from mainstem import rpc
 from mainstem.connection import Connection
-from mainstem.errors import AccessDenied, ExpectationFailed, LockLost, MainstemError, may_be_unknown_method, timed_out
+from mainstem.errors import AccessDenied, LockLost, MainstemError, timed_out
 from mainstem.messages import Span, seconds_of, span_us
 from mainstem.tasks import Live, Retries, keep, wait_for_event, within
 from mainstem.v1 import key_value_pb2 as wire
@@ -23,15 +22,12 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 _LEASE_MIN_MS = 500
-_POLLS_PER_LEASE, _POLL_INTERVAL_MAX = 20, 1.0
+_RETRIES_PER_LEASE = 20
 _RENEWALS_PER_LEASE = 5
 # The longest wait that the server allows in one call.
 _WAIT_MAX = 30.0
 # The lock counts as lost after this fraction of the lease without a renewal. The rest is for stopping the work.
 _VALID = 2 / 3
-# The position of the bucket's epoch in a fencing token.
-_EPOCH_SHIFT = 22
-_RECORD = re.compile(rb"lease_ms=(\d+)( .*)?", re.DOTALL)
 
 
 class Lock(Live):
@@ -54,7 +50,6 @@ class Lock(Live):
         self._lease = self._lease_ms / 1e3
         self._connection = connection
         self._id = ""
-        self._revision = 0
         self._valid_until = 0.0
         self._renewing: asyncio.Task[None] | None = None
         self._denial: MainstemError | None = None
@@ -98,8 +93,6 @@ class Lock(Live):
             try:
                 lock = await self._connection.call(rpc.ACQUIRE_LOCK, request, stream=self._bucket.stream, wait=wait)
             except MainstemError as error:
-                if may_be_unknown_method(error):
-                    return await self._acquire_by_key(end)
                 if error.reason not in ("LOCK_HELD", "KEY_CONTENDED"):
                     raise
                 if time.monotonic() >= end:
@@ -110,7 +103,7 @@ class Lock(Live):
             # After a slow response, too little of the lease remains. The repeated request restarts it.
             if time.monotonic() < since + self._lease / 2:
                 self.token = lock.fencing_token
-                self._hold(lock.lock_id, 0, since)
+                self._hold(lock.lock_id, since)
                 return True
             await self._pause(retries, end)
 
@@ -120,52 +113,10 @@ class Lock(Live):
             raise timed_out(f"the lock {self.name!r} was not acquired: it is contended, or the server responds slowly")
         await asyncio.sleep(retries.next())
 
-    async def _acquire_by_key(self, end: float) -> bool:
-        """Acquires the lock on a server without `KeyValueService`."""
-        # With a longer lease, the lock's value could expire while the lock is held.
-        lease_ms = min(self._lease_ms, await self._bucket._max_age_us() // 1_000 or self._lease_ms)
-        self._lease = lease_ms / 1e3
-        lock_id = uuid.uuid4().hex
-        record = self._record(lock_id)
-        seen_revision, free_at = 0, 0.0
-        actual: int | None = None
-        retries = Retries()
-        while True:
-            begun = time.monotonic()
-            entry = await self._bucket._last_entry_since(self.name, actual)
-            if entry is None or entry.value is None or entry.value == record:
-                free_at = 0.0
-            elif not (match := _RECORD.fullmatch(entry.value)):
-                raise MainstemError(f"the key {self.name!r} has a value that is not a lock", reason="NOT_A_LOCK")
-            elif entry.revision != seen_revision:
-                seen_revision, free_at = entry.revision, time.monotonic() + int(match[1]) / 1e3
-            now = time.monotonic()
-            if free_at > now:
-                if now >= end:
-                    return False
-                await asyncio.sleep(min(self._lease / _POLLS_PER_LEASE, _POLL_INTERVAL_MAX, end - now, free_at - now))
-                retries.reset()
-                continue
-            try:
-                ack = await self._bucket._publish(self.name, record, entry.revision if entry else 0)
-            except ExpectationFailed as error:
-                actual = error.actual
-                await self._pause(retries, end)
-                continue
-            # After a slow response, another client may already count the lease as over.
-            if ack.sequence and time.monotonic() < begun + self._lease * _VALID:
-                self.token = (max(ack.epoch - 1, 0) << _EPOCH_SHIFT) + ack.sequence
-                self._hold(lock_id, ack.sequence, begun)
-                return True
-            await self._pause(retries, end)
-
-    def _record(self, lock_id: str) -> bytes:
-        return f"lease_ms={round(self._lease * 1e3)} by={lock_id}".encode()
-
-    def _hold(self, lock_id: str, revision: int, since: float) -> None:
+    def _hold(self, lock_id: str, since: float) -> None:
         if self._renewing:
             self._renewing.cancel()
-        self._id, self._revision = lock_id, revision
+        self._id = lock_id
         self._valid_until = since + self._lease * _VALID
         self._releasing, self._denial = asyncio.Event(), None
         self._renewing = keep(asyncio.create_task(self._renew(since)))
@@ -185,7 +136,7 @@ class Lock(Live):
                 self._denial = denial.copy(message=f"the lock {self.name!r} was lost: {denial.message}")
                 break
             except (MainstemError, asyncio.TimeoutError):
-                due = time.monotonic() + self._lease / _POLLS_PER_LEASE
+                due = time.monotonic() + self._lease / _RETRIES_PER_LEASE
                 continue
             if not self.is_held:
                 break
@@ -209,26 +160,7 @@ class Lock(Live):
         except MainstemError as error:
             if error.reason == "LOCK_LOST":
                 return False
-            if not may_be_unknown_method(error):
-                raise
-        return await self._write_by_key(release=release)
-
-    async def _write_by_key(self, *, release: bool) -> bool:
-        record, retries = self._record(self._id), Retries(self._connection.config.retry_for)
-        while True:
-            try:
-                if release:
-                    await self._bucket.delete(self.name, revision=self._revision)
-                else:
-                    self._revision = await self._bucket.update(self.name, record, self._revision)
-                return True
-            except ExpectationFailed as error:
-                # An earlier renewal may have been stored although its response was lost.
-                entry = await self._bucket._last_entry_since(self.name, error.actual)
-                if entry is None or entry.value != record:
-                    return False
-                self._revision = entry.revision
-                await asyncio.sleep(retries.next(error))
+            raise
 
     async def wait_lost(self, timeout: Span | None = None) -> bool:
         """Waits until the lock is lost or released. Returns false if it is still held after the `timeout`.

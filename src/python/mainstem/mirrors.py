@@ -48,7 +48,7 @@ class MirrorInfo:
             role=_ROLES.get(mirror.role, "unknown"),
             writer=mirror.cluster,
             epoch=mirror.epoch,
-            behind=sum(max(shard.origin_tail - shard.tail, 0) for shard in shards) if has_tails else None,
+            behind=sum(max(one.origin_tail - one.tail - one.unused, 0) for one in shards) if has_tails else None,
             lag=timedelta(microseconds=max(shard.behind_us for shard in shards)) if has_lag else None,
             problems=tuple(dict.fromkeys(shard.problem for shard in shards if shard.problem)),
         )

@@ -117,7 +117,7 @@ class Producer(Live):
         """Waits until the blocking wrapper has handed over all of its queued messages."""
         self._has_sent = False
         self._id_cap_warning_at = self._slow_warning_at = 0.0
-        self._cluster, self._copy_id = connection.config.cluster, ""
+        self._copy_id = ""
         connection.lasting.add(self)
 
     async def end(self, timeout: float) -> None:
@@ -159,10 +159,10 @@ class Producer(Live):
         )
         # The servers may be in several regions, so the copy of the stream can change without a redirect.
         copy_id = response.opened.copy_id
-        has_moved = copy_id != self._copy_id if copy_id and self._copy_id else session.cluster != self._cluster
+        has_moved = copy_id != self._copy_id
         for lane in self._lanes:
             lane.has_moved = lane.has_moved or has_moved
-        self._cluster, self._copy_id = session.cluster, copy_id
+        self._copy_id = copy_id
         if attempts > 1 and not again and self.producer_id is not None:
             self._late_open_deadline = time.monotonic() + _LATE_OPEN_LIMIT
         try:

@@ -219,11 +219,6 @@ class Reader(Sequential[StoredMessage]):
         message = self._buffer[0]
         return cursor_ahead(self._before, {**self._ahead, message.shard: message.sequence})
 
-    @property
-    def is_snapshot(self) -> bool:
-        """Whether the server serves this reader as a watch. An older server ignores that request."""
-        return bool(self._open.watch.snapshot_end)
-
     async def __aenter__(self) -> Reader:
         await self.open()
         return self

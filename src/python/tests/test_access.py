@@ -372,8 +372,9 @@ def test_invalid_settings_do_not_reveal_the_key(tmp_path: Path) -> None:
         assert key[11:-1] not in "".join(traceback.format_exception(error.value))
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
-@pytest.mark.parametrize("mark", ["", "\ufeff"])
+@pytest.mark.parametrize(
+    ("encoding", "mark"), [("utf-8", ""), ("utf-8", "\ufeff"), ("utf-16-le", "\ufeff"), ("utf-16-be", "\ufeff")]
+)
 def test_key_file_encodings(tmp_path: Path, encoding: str, mark: str) -> None:
     key = unknown_key()
     (tmp_path / "windows").write_text(f"{mark}{key}\r\n", encoding=encoding)

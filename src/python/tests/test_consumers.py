@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
 
@@ -17,17 +16,6 @@ from mainstem import Client, Message, Source, Start, aio
 from mainstem.v1 import consumer_pb2 as wire
 from mainstem.v1.consumer_pb2_grpc import ConsumerServiceStub
 from servers import Server, until
-
-
-@pytest.fixture(autouse=True, scope="module")
-def consumers(server: Server) -> Iterator[None]:
-    with Client(server.address) as client:
-        client.create_stream("probe")
-        try:
-            client.consumers("probe")
-        except mainstem.Unsupported:
-            pytest.skip("this server has no consumers")
-    yield
 
 
 def test_each_message_is_handled_once(client: Client, stream: str) -> None:

@@ -114,3 +114,23 @@ def test_ensure_stream_fails_until_a_restored_stream_has_its_schedules_again(ser
         client.ensure_stream(stream, allow_schedules=True)
     client.update_stream(stream, allow_schedules=True)
     assert client.ensure_stream(stream, allow_schedules=True).proto.spec.allow_schedules
+
+
+def test_queue_with_schedules_rejects_jobs_at_its_subject_limit(client, stream):
+    client.create_stream(stream, retention="work-queue", max_per_subject=1, allow_schedules=True)
+    client.publish(f"{stream}.a", "first")
+    with pytest.raises(mainstem.MainstemError, match="SUBJECT_FULL"):
+        client.publish(f"{stream}.a", "second")
+    client.publish(f"{stream}.timer", "replaced", delay=3600, target=f"{stream}.a")
+    client.publish(f"{stream}.timer", "due", delay=0.1, target=f"{stream}.a")
+    until(lambda: [(one.subject, one.messages) for one in client.subjects(stream)] == [(f"{stream}.a", 2)])
+    assert payloads(client, stream) == [b"first", b"due"]
+
+
+@pytest.mark.parametrize("timing", [{"every": 1}, {"delay": 1.5}])
+def test_delivery_on_the_name_of_a_schedule_does_not_cancel_it(client, stream, timing):
+    client.create_stream(stream, allow_schedules=True)
+    client.publish(f"{stream}.timer", "tick", target=f"{stream}.ticks", **timing)
+    client.publish(f"{stream}.other", "stray", delay=0.1, target=f"{stream}.timer")
+    until(lambda: client.subjects(stream, f"{stream}.ticks"))
+    assert b"stray" in payloads(client, stream)

@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from mainstem import Message, Unavailable, Unsupported, aio
+from mainstem import Message, Unavailable, aio
 
 from .fake import Fake, Fault, with_fake
 
@@ -107,21 +107,6 @@ def test_each_kind_of_ack_is_sent() -> None:
             assert (again.payload, again.attempt) == (b"1", 2)
             await again.ack(confirm=True)
             assert fake.acknowledged == {1, 2}
-
-    asyncio.run(with_fake(Fake(), work))
-
-
-def test_version_2_requests_are_not_sent_to_an_old_server() -> None:
-    """The mock server reports no features, like a version 1 server."""
-
-    async def work(fake: Fake) -> None:
-        async with aio.Client(fake.address, learn=False) as client:
-            with pytest.raises(Unsupported, match="too old for removing a single message"):
-                await client.delete_message("s", 1)
-            with pytest.raises(Unsupported, match="too old for an atomic publish"):
-                await client.publish_atomic("s", [Message("s", "1")])
-            with pytest.raises(Unsupported, match="too old for deny_purge"):
-                await client.create_stream("s", deny_purge=True)
 
     asyncio.run(with_fake(Fake(), work))
 

@@ -108,10 +108,6 @@ def replace_call(monkeypatch, method, replacement):
     monkeypatch.setattr(Connection, "call", replaced)
 
 
-async def unimplemented():
-    raise error_of("an old server", "UNIMPLEMENTED", "cannot_work", grpc.StatusCode.UNIMPLEMENTED)
-
-
 def test_a_contended_lock(bucket, monkeypatch):
     replace_call(monkeypatch, rpc.ACQUIRE_LOCK, Attempts().failing("KEY_CONTENDED"))
     assert not run(bucket, bucket.lock("l").acquire(timeout=0.2))
@@ -129,26 +125,24 @@ def test_a_lock_whose_lease_is_always_too_short(bucket, monkeypatch):
         run(bucket, bucket.lock("l").acquire(timeout=0))
 
 
-def test_a_contended_lock_on_an_old_server(bucket, monkeypatch):
-    replace_call(monkeypatch, rpc.ACQUIRE_LOCK, unimplemented)
-    monkeypatch.setattr(bucket, "_publish", Attempts().failing("EXPECTATION_FAILED"))
-    with pytest.raises(TimedOut):
-        run(bucket, bucket.lock("l").acquire(timeout=0))
+@pytest.mark.parametrize(
+    ("method", "call"),
+    [
+        (rpc.ACQUIRE_LOCK, lambda bucket: bucket.lock("l").acquire()),
+        (rpc.PUT_KEY, lambda bucket: bucket.create("k", "v")),
+        (rpc.CREATE_BUCKET, lambda bucket: bucket._client.create_bucket(bucket.name)),
+        (rpc.ENSURE_STREAM, lambda bucket: bucket._client.ensure_stream(bucket.name)),
+    ],
+)
+def test_a_denial_by_a_linked_cluster_is_final(bucket, monkeypatch, method, call):
+    replace_call(monkeypatch, method, Attempts().failing("REMOTE_DENIED"))
+    with pytest.raises(MainstemError) as raised:
+        run(bucket, call(bucket))
+    assert raised.value.reason == "REMOTE_DENIED"
 
 
-def test_a_contended_release_on_an_old_server(bucket, monkeypatch):
-    async def work():
-        async with bucket.lock("l"):
-            monkeypatch.setattr(bucket, "delete", Attempts().failing("EXPECTATION_FAILED"))
-
-    replace_call(monkeypatch, rpc.ACQUIRE_LOCK, unimplemented)
-    replace_call(monkeypatch, rpc.RELEASE_LOCK, unimplemented)
-    with pytest.raises(ExpectationFailed):
-        run(bucket, work())
-
-
-def test_a_contended_create_on_an_old_server(bucket, monkeypatch):
-    replace_call(monkeypatch, rpc.PUT_KEY, unimplemented)
+def test_a_contended_create_without_expiry_markers(bucket, monkeypatch):
+    replace_call(monkeypatch, rpc.PUT_KEY, Attempts().failing("HEADER_NOT_ALLOWED"))
     monkeypatch.setattr(bucket, "_write", Attempts().failing("EXPECTATION_FAILED"))
     with pytest.raises(ExpectationFailed):
         run(bucket, bucket.create("k", "v"))

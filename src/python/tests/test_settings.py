@@ -99,3 +99,11 @@ def test_concurrent_edits_without_an_expected_revision_all_succeed(client, strea
     with ThreadPoolExecutor(4) as pool:
         edits = pool.map(lambda number: client.update_stream(stream, description=str(number)), range(12))
         assert len({edited.revision for edited in edits}) == 12
+
+
+def test_concurrent_edits_of_a_consumer_all_succeed(client, stream):
+    client.create_stream(stream, shards=3)
+    client.create_consumer(stream, "c")
+    with ThreadPoolExecutor(8) as pool:
+        edits = pool.map(lambda number: client.update_consumer(stream, "c", description=str(number)), range(32))
+        assert len({edited.proto.revision for edited in edits}) == 32

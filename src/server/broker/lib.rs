@@ -273,7 +273,7 @@ impl Broker {
     /// Returns the shard that stores a subject, or all subjects that match a wildcard filter.
     pub fn shard_of_subject(&self, stream: &StreamView, subject: &str) -> Result<ShardAccess, ReadError> {
         if let Some(filter) = wildcard_filter(subject) {
-            let index = wildcard::shard_of_filter(self.view.feature_level(), stream, &filter);
+            let index = wildcard::shard_of_filter(stream, &filter);
             let index = index.map_err(|error| ReadError::BadRequest(error.to_string()))?;
             return Ok(self.shard(stream, index)?);
         }
@@ -299,7 +299,7 @@ impl Broker {
         shard: u32,
         expect: &v1::Expectation,
     ) -> Result<(), PublishError> {
-        wildcard::check_expectation(self.view.feature_level(), stream, shard, expect)
+        wildcard::check_expectation(stream, shard, expect)
     }
 
     /// Returns `true` if this node has no peers.

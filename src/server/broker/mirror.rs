@@ -3,8 +3,6 @@
 
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
-
 use super::error::ReadError;
 use super::read::Replicas;
 use super::read::lookup::Lookups;
@@ -70,15 +68,6 @@ pub struct ChunkReader {
 }
 
 impl ChunkReader {
-    /// Reduces the size of chunks to about `bytes`, but not below the reader's minimum.
-    pub fn with_chunk_bytes(self, bytes: usize) -> Self {
-        let shares = super::read::reader::FILL_BYTES / bytes.max(1);
-        Self {
-            reader: self.reader.share_read_ahead(shares),
-            ..self
-        }
-    }
-
     /// Returns the shard's first retained sequence, tail and counters, as of the last applied log entry.
     pub fn positions(&self) -> Positions {
         self.reader.positions()
@@ -251,11 +240,10 @@ impl Mirroring {
     ) -> Result<pb::RecentDeletions, ReadError> {
         match &access.source {
             ShardSource::Local { shared, .. } => self.recent_deletions_local(shared, range).await,
-            ShardSource::Remote(remote) if Feature::CompleteCopies.is_active(self.router.view.feature_level()) => {
+            ShardSource::Remote(remote) => {
                 let found = remote.find(pb::relay_lookup::What::RecentDeletions(range)).await?;
                 Ok(found.recent_deletions.unwrap_or_default())
             }
-            ShardSource::Remote(_) => Ok(pb::RecentDeletions::default()),
         }
     }
 
@@ -322,7 +310,7 @@ impl Mirroring {
         Ok(ids)
     }
 
-    /// Returns the first page of the deduplication state of a range of sequences. Requires cluster version 4.
+    /// Returns the first page of the deduplication state of a range of sequences.
     #[boxed]
     pub async fn dedup_page(&self, access: &ShardAccess, range: pb::DedupRange) -> Result<pb::DedupPage, ReadError> {
         match &access.source {

@@ -1,8 +1,6 @@
 //! Wildcard filters in `last_by_subject` reads and in publish conditions. Sequences are per shard, so a filter has a
 //! last message only if all matching subjects are in one shard.
 
-use mainstem_protocol::feature::Feature;
-
 use super::error::PublishError;
 use super::publish::validate;
 use crate::control::view::StreamView;
@@ -10,7 +8,7 @@ use crate::machine::shard::wildcard_filter;
 use crate::model::limits::PUBLISH_MESSAGES_MAX;
 use crate::model::partition::PartitionError;
 use crate::model::subject::Filter;
-use crate::wire::{raised_limits, v1};
+use crate::wire::v1;
 
 /// Maximum number of wildcard filters in the conditions of one publish. Each filter is compared with every subject in
 /// the same log entry.
@@ -19,8 +17,6 @@ const EXPECTED_FILTERS_MAX: usize = 16;
 /// The reason that a wildcard filter does not map to a single shard.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WildcardError {
-    #[error("the wildcard in {filter:?} needs cluster version 3; see `mainstem cluster upgrade`")]
-    ClusterTooOld { filter: String },
     #[error("stream {stream:?} is partitioned by key, so {filter:?} has no single last message")]
     PartitionedByKey { stream: String, filter: String },
     #[error(
@@ -33,13 +29,8 @@ pub(super) enum WildcardError {
 }
 
 /// Returns the index of the shard that stores every subject matched by the filter.
-pub(super) fn shard_of_filter(feature_level: u32, stream: &StreamView, filter: &Filter) -> Result<u32, WildcardError> {
+pub(super) fn shard_of_filter(stream: &StreamView, filter: &Filter) -> Result<u32, WildcardError> {
     let (name, text) = (&stream.spec.name, filter.as_str());
-    if !Feature::WildcardLookups.is_active(feature_level) {
-        return Err(WildcardError::ClusterTooOld {
-            filter: text.to_owned(),
-        });
-    }
     let partitioning = &stream.partitioning;
     if !stream.keeps_subject_together() {
         return Err(WildcardError::PartitionedByKey {
@@ -58,16 +49,8 @@ pub(super) fn shard_of_filter(feature_level: u32, stream: &StreamView, filter: &
 
 /// Checks that this shard has the data to evaluate the conditions of a conditional publish. The subjects in the
 /// conditions may contain wildcards.
-pub fn check_expectation(
-    feature_level: u32,
-    stream: &StreamView,
-    shard: u32,
-    expect: &v1::Expectation,
-) -> Result<(), PublishError> {
+pub fn check_expectation(stream: &StreamView, shard: u32, expect: &v1::Expectation) -> Result<(), PublishError> {
     let expected = || expect.subject.iter().chain(&expect.subjects);
-    expected()
-        .try_for_each(|one| raised_limits::check_length(one.subject.len(), feature_level))
-        .map_err(|error| PublishError::BadMessage(error.to_string()))?;
     let filters: Vec<Filter> = expected().filter_map(|one| wildcard_filter(&one.subject)).collect();
     if filters.is_empty() || expect.subjects.len() > PUBLISH_MESSAGES_MAX {
         return validate::check_expectation(stream, shard, expect);
@@ -84,7 +67,7 @@ pub fn check_expectation(
             let why = format!("{text:?} matches no subject of stream {name:?}");
             return Err(PublishError::BadExpectation(why));
         }
-        let home = shard_of_filter(feature_level, stream, filter);
+        let home = shard_of_filter(stream, filter);
         let home = home.map_err(|error| PublishError::BadExpectation(error.to_string()))?;
         if home != shard {
             let why =

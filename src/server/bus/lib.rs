@@ -50,8 +50,8 @@ pub struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// Starts a response that is private to a user. The name travels in `stored_subject`, which older releases ignore
-    /// in a message without a stream.
+    /// Starts a response that is private to a user. The name travels in `stored_subject`, which a message without a
+    /// stream does not use otherwise.
     pub fn response_for(user: &'a str) -> Self {
         Self {
             stored_subject: user,

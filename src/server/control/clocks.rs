@@ -2,8 +2,7 @@
 //! readings.
 //!
 //! Every node polls every other node. The round-trip time bounds the error of a reading, and is much smaller than any
-//! harmful clock skew. Nodes of older versions do not include a reading in their ping response, so their time is taken
-//! from their node report.
+//! harmful clock skew.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,11 +40,9 @@ pub(super) async fn compare(local: Arc<LocalNode>, peers: Peers, token: Cancella
         }
     }
     let (begun, mut connected) = (Instant::now(), peers.connected());
-    // Nodes of an older version, whose ping responses carry no clock reading.
-    let mut legacy_nodes = BTreeSet::new();
     loop {
         connected.borrow_and_update();
-        let round = local.compare_once(&peers, &mut legacy_nodes, begun);
+        let round = local.compare_once(&peers, begun);
         let pause = match token.run_until_cancelled(round).await {
             None => return,
             Some(Agreement::Unknown) => FAST_POLL_INTERVAL,
@@ -96,24 +93,16 @@ impl LocalNode {
         }
     }
 
-    async fn compare_once(&self, peers: &Peers, legacy_nodes: &mut BTreeSet<NodeId>, begun: Instant) -> Agreement {
+    async fn compare_once(&self, peers: &Peers, begun: Instant) -> Agreement {
         let others = self.clock_peers(peers);
-        let requests = others
-            .iter()
-            .map(|node| self.request_clock(peers, *node, legacy_nodes.contains(node)));
+        let requests = others.iter().map(|node| self.request_clock(peers, *node));
         let started = std::time::Instant::now();
         let answers = join_all(requests).await;
         if self.clock.paused_since(started) {
             return Agreement::Unknown;
         }
-        let mut samples = BTreeMap::new();
-        for (node, answer) in others.iter().zip(answers) {
-            match answer {
-                ClockResponse::Reading(reading) => drop(samples.insert(*node, reading)),
-                ClockResponse::Unsupported => drop(legacy_nodes.insert(*node)),
-                ClockResponse::Unavailable => drop(legacy_nodes.remove(node)),
-            }
-        }
+        let answers = others.iter().zip(answers);
+        let samples: BTreeMap<_, _> = answers.filter_map(|(node, reading)| Some((*node, reading?))).collect();
         let readings: Vec<PeerReading> = samples.values().copied().collect();
         let standing = self.clock.compare_with_peers(others.len() + 1, &readings).agreement;
         match self.alarm_text(standing, &samples, begun.elapsed()) {
@@ -142,58 +131,26 @@ impl LocalNode {
         others.filter(|node| !is_removed(node)).collect()
     }
 
-    async fn request_clock(&self, peers: &Peers, node: NodeId, by_report: bool) -> ClockResponse {
+    /// Reads a peer's clock. Returns `None` if the peer is unreachable or does not trust its own clock.
+    async fn request_clock(&self, peers: &Peers, node: NodeId) -> Option<PeerReading> {
         let asked_us = self.clock.monotonic_us();
-        let (method, call) = if by_report {
-            (
-                PeerMethod::NodeReport,
-                pb::NodeReportCall {
-                    no_groups: true,
-                    ..Default::default()
-                }
-                .encode_to_vec(),
-            )
-        } else {
-            (
-                PeerMethod::NodePing,
-                pb::NodePing {
-                    clock: true,
-                    ..Default::default()
-                }
-                .encode_to_vec(),
-            )
-        };
-        let Ok(answer) = peers.call(node, method, call.into(), REQUEST_TIMEOUT).await else {
-            return ClockResponse::Unavailable;
-        };
-        let answered_us = self.clock.monotonic_us();
-        let clock = if by_report {
-            pb::NodeReport::decode(answer).map(|report| {
-                Some(pb::NodeClock {
-                    time_us: report.time_us,
-                    confirmed: false,
-                    doubtful: report.alarms.iter().any(|alarm| alarm == AlarmKind::ClockJump.as_str()),
-                    early: Vec::new(),
-                })
-            })
-        } else {
-            pb::NodePong::decode(answer).map(|pong| pong.clock)
-        };
-        match clock {
-            Ok(Some(clock)) => {
-                self.merge_early_stamps(node, clock.early);
-                if clock.doubtful {
-                    return ClockResponse::Unavailable;
-                }
-                ClockResponse::Reading(PeerReading {
-                    time_us: clock.time_us,
-                    at_us: asked_us + answered_us.saturating_sub(asked_us) / 2,
-                    confirmed: clock.confirmed,
-                })
-            }
-            Err(_) => ClockResponse::Unavailable,
-            Ok(None) => ClockResponse::Unsupported,
+        let call = pb::NodePing {
+            clock: true,
+            ..Default::default()
         }
+        .encode_to_vec();
+        let answer = peers
+            .call(node, PeerMethod::NodePing, call.into(), REQUEST_TIMEOUT)
+            .await
+            .ok()?;
+        let answered_us = self.clock.monotonic_us();
+        let clock = pb::NodePong::decode(answer).ok()?.clock?;
+        self.merge_early_stamps(node, clock.early);
+        (!clock.doubtful).then_some(PeerReading {
+            time_us: clock.time_us,
+            at_us: asked_us + answered_us.saturating_sub(asked_us) / 2,
+            confirmed: clock.confirmed,
+        })
     }
 
     /// Returns the text of the clock alarm, or `None` if no alarm is needed.
@@ -261,12 +218,4 @@ fn early_stamp(shift: &Correction) -> pb::EarlyStamp {
         until_us: shift.until_us,
         by_us: shift.by_us,
     }
-}
-
-enum ClockResponse {
-    Reading(PeerReading),
-    /// The node runs a version that does not report its clock in pings.
-    Unsupported,
-    /// The node is unreachable or does not trust its own clock.
-    Unavailable,
 }

@@ -13,14 +13,14 @@ use crate::model::GroupId;
 const START_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl LocalNode {
-    /// Returns the access rules, or `None` while they may predate this node's catalog replica.
+    /// Returns the access rules, or `None` while they may predate this node's catalog replica or the migration.
     ///
     /// A new replica replays the log from its start, and would otherwise serve a closed cluster as the open cluster
     /// that it once was. The replay has reached the present once the catalog lists the replica.
     pub fn current_access(&self) -> Option<Arc<AccessView>> {
         if !self.view.has_replayed() {
             let listed = self.view.node(self.facts.node)?.meta_replica_id;
-            if self.groups.owner(GroupId::META).is_some_and(|own| own.get() > listed) {
+            if self.view.awaits_migration() || self.groups.owner(GroupId::META).is_some_and(|own| own.get() > listed) {
                 return None;
             }
             self.view.set_replayed();

@@ -80,7 +80,6 @@ impl StreamAdmin {
 }
 
 impl Control {
-    /// Requires cluster version 4, like the option to share names.
     async fn update_directory(&self, change: Change) -> Result<(), AdminError> {
         let op = Op::UpdateDirectory(pb::UpdateDirectory { change: Some(change) });
         if let MetaOutcome::Rejected(rejection) = self.catalog.propose_meta(String::new(), op).await? {

@@ -5,6 +5,9 @@ use crate::base::reason::{self, Reason};
 use crate::machine::MetaRejection;
 use crate::raft::ProposeError;
 
+pub(crate) const NO_QUORUM_PREFIX: &str = "the cluster's metadata has no quorum: ";
+pub(crate) const NO_QUORUM_SUFFIX: &str = "; only streams that have their own quorum keep working";
+
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum AdminError {
     #[error("{0}")]
@@ -23,7 +26,7 @@ pub enum AdminError {
     #[error("the cluster's metadata is not ready on this node: {0}")]
     NotReady(String),
     /// Too few catalog voters are reachable. The operation was not performed.
-    #[error("the cluster's metadata has no quorum: {0}; only streams that have their own quorum keep working")]
+    #[error("{NO_QUORUM_PREFIX}{0}{NO_QUORUM_SUFFIX}")]
     NoQuorum(String),
     /// A request forwarded to another node failed or timed out.
     #[error("{message}")]

@@ -34,7 +34,7 @@ impl StreamAdmin {
     ) -> Result<(), AdminError> {
         let view = &self.local.view;
         let requested = spec::with_queue_default(requested, Some(theirs), view.feature_level());
-        let requested = spec::normalise(&requested).and_then(|spec| spec::for_level(spec, view.feature_level()));
+        let requested = spec::normalise(&requested).and_then(|spec| spec::supported_at(spec, view.feature_level()));
         let requested = requested.map_err(|e| AdminError::Invalid(e.to_string()))?;
         let own = view.cluster().unwrap_or_default().cluster_name;
         let current = v1::StreamSpec {

@@ -1,7 +1,5 @@
 //! The options in which a mirror follows its writer unless they were edited on the mirror: the limits of tiering.
 
-use mainstem_protocol::feature::Feature;
-
 use super::streams::StreamAdmin;
 use super::view::StreamView;
 use super::{AdminError, Origin};
@@ -44,7 +42,7 @@ impl StreamAdmin {
         let previous = mirror
             .and_then(|mirror| mirror.inherited.as_deref().cloned())
             .unwrap_or_default();
-        let is_active = Feature::InheritedTiering.is_active(view.feature_level()) && !previous.is_overridden;
+        let is_active = !previous.is_overridden;
         let own = mirror.and_then(|mirror| values_of(&mirror.spec));
         let follows = mirror.is_none_or(|mirror| is_active && (mirror.awaits_tier() || own == previous.values));
         let current = pb::InheritedOptions {
@@ -62,8 +60,7 @@ impl StreamAdmin {
     pub(super) fn override_options(&self, stream: &StreamView, paths: &[String]) -> Option<pb::InheritedOptions> {
         let is_named = paths.iter().any(|path| find(STREAM, path).is_some_and(is_overridable));
         let inherits = stream.written_elsewhere().is_some() || stream.awaits_tier();
-        let is_active = Feature::InheritedTiering.is_active(self.local.view.feature_level());
-        (is_named && inherits && is_active).then(|| pb::InheritedOptions {
+        (is_named && inherits).then(|| pb::InheritedOptions {
             is_overridden: true,
             ..Default::default()
         })

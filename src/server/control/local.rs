@@ -5,8 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mainstem_protocol::feature::Feature;
-
 use super::catalog::QUORUM_TIMEOUT;
 use super::view::View;
 use super::{AdminError, NodeIdentity};
@@ -158,9 +156,6 @@ impl LocalNode {
     /// Returns true if the local replica of the group has failed in a way that a restart cannot repair. The shards of
     /// such a replica are left on disk when their stream is deleted.
     pub fn is_unrecoverable_here(&self, group: GroupId) -> bool {
-        if !Feature::AbandonedShards.is_active(self.view.feature_level()) {
-            return false;
-        }
         let record = self.view.group_record(group);
         let own = |replica: &&pb::ReplicaRecord| replica.node_id == self.facts.node.get();
         let own = record.as_ref().and_then(|record| record.replicas.iter().find(own));

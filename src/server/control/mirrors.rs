@@ -3,8 +3,6 @@
 
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
-
 use super::streams::{StreamAdmin, stream_of};
 use super::view::StreamView;
 use super::{AdminError, Origin, unexpected_response};
@@ -51,19 +49,11 @@ impl StreamAdmin {
         &self,
         mut spec: v1::StreamSpec,
         stream_id: String,
-        copy: pb::StreamCopy,
+        mut copy: pb::StreamCopy,
         origin: Origin,
     ) -> Result<(Arc<StreamView>, bool), AdminError> {
-        if !Feature::Mirrors.is_active(self.local.view.feature_level()) {
-            let what = "mirrors need cluster version 2; see `mainstem cluster upgrade`";
-            return Err(AdminError::NotReady(what.into()));
-        }
-        self.check_durability(&spec)?;
         let inherited = self.inherit_options(&mut spec, None);
-        let mut copy = super::failover::at_level(copy, self.local.view.feature_level());
-        if Feature::MirrorOrigin.is_active(self.local.view.feature_level()) {
-            copy.first_origin = copy.cluster.clone();
-        }
+        copy.first_origin = copy.cluster.clone();
         let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
         let create = pb::CreateStream {
             stream_id,
@@ -79,15 +69,6 @@ impl StreamAdmin {
             self.wait_for_outcome(&namespace, &name, outcome, is_created).await?,
             existed,
         ))
-    }
-
-    /// Rejects mirrored durability below its cluster version, because a promotion would silently drop the setting.
-    fn check_durability(&self, spec: &v1::StreamSpec) -> Result<(), AdminError> {
-        if spec.is_mirrored() && !Feature::MirroredDurability.is_active(self.local.view.feature_level()) {
-            let what = "mirrored durability needs cluster version 5; see `mainstem cluster upgrade`";
-            return Err(AdminError::NotReady(what.into()));
-        }
-        Ok(())
     }
 
     /// Passes the stream's latest failover state (this cluster's role and the writer epoch) to `decide` and commits the
@@ -137,7 +118,7 @@ impl StreamAdmin {
         let set = pb::SetCopy {
             stream_id: stream.id.to_string(),
             base_revision: stream.revision.get(),
-            copy: Some(super::failover::at_level(copy, self.local.view.feature_level())),
+            copy: Some(copy),
         };
         let outcome = self.catalog.propose_as(origin, Op::SetCopy(set)).await?;
         if matches!(outcome, MetaOutcome::Rejected(MetaRejection::RevisionMismatch { .. })) {
@@ -197,12 +178,9 @@ impl StreamAdmin {
         if settings_revision.is_some() && stream.spec.shards > spec.shards {
             (spec.shards, spec.hashed_shards) = (stream.spec.shards, stream.spec.hashed_shards);
         }
-        self.check_durability(&spec)?;
         let own = (&stream.spec, self.local.view.feature_level());
         options::merge_from_cluster(STREAM, (&mut spec, their_level), own);
         let inherited = self.inherit_options(&mut spec, Some(stream));
-        let settings_revision =
-            settings_revision.filter(|_| Feature::CompleteCopies.is_active(self.local.view.feature_level()));
         let has_revision = settings_revision.is_none_or(|theirs| theirs == stream.settings_revision);
         if spec == stream.spec && inherited.is_none() && has_revision {
             return Ok(());

@@ -42,7 +42,7 @@ impl NodeCalls<'_> {
         }
     }
 
-    /// Calls the counterpart of `own` on a node. Returns `None` if that node does not respond, or is too old.
+    /// Calls the counterpart of `own` on a node. Returns `None` if that node does not respond, or the call fails.
     pub async fn call<R: Responder>(
         self,
         own: &R,

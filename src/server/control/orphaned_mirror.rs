@@ -47,7 +47,7 @@ impl StreamAdmin {
     pub async fn set_orphan_aside(&self, cluster: &str, notice: &pb::DirectoryEntry) -> Result<(), AdminError> {
         let is_orphan = |stream: &StreamView| {
             // An undelete raises the revision.
-            let removed_at = (notice.epoch, notice.settings_revision.unwrap_or(u64::MAX));
+            let removed_at = (notice.epoch, notice.settings_revision());
             stream.copy.as_ref().is_some_and(|copy| {
                 copy.role() == pb::CopyRole::Mirror
                     && copy.cluster == cluster

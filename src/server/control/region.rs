@@ -16,8 +16,7 @@ pub struct ConfiguredLink {
     pub protect: Vec<String>,
 }
 
-/// The ID of each stream that a linked cluster writes, by namespace and name. The IDs are empty if that cluster runs an
-/// earlier release.
+/// The ID of each stream that a linked cluster writes, by namespace and name.
 pub type StreamIds = BTreeMap<(String, String), String>;
 
 /// The streams of a linked cluster, as far as this node knows.
@@ -48,7 +47,8 @@ pub enum Coverage {
 }
 
 impl Coverage {
-    /// `id` is the stream's ID in `cluster`, or empty if it is unknown. `removed` has the IDs of removed mirrors.
+    /// `id` is the stream's ID in `cluster`, or empty in a stored listing without IDs. `removed` has the IDs of removed
+    /// mirrors.
     fn of(local: Option<&StreamView>, cluster: &str, id: &str, removed: &[String]) -> Self {
         let Some(local) = local else {
             let is_removed = removed.iter().any(|removed| removed == id);
@@ -105,12 +105,12 @@ impl Protection {
     /// Returns why the linked cluster's mirrors are unknown, if they are.
     pub fn unknown_because(&self) -> Option<String> {
         if self.problem.is_none() && self.report.summary.is_none() {
-            return Some("it does not grant this cluster the `mirror` right, or runs an earlier release".to_owned());
+            return Some("it does not grant this cluster the `mirror` right".to_owned());
         }
         self.problem.clone()
     }
 
-    /// Returns whether the linked cluster enforces the durability that `policy` requires, if it reports that.
+    /// Returns whether the linked cluster enforces the durability that `policy` requires, or `None` without a report.
     pub fn enforces(&self, policy: &v1::RegionPolicy) -> Option<bool> {
         let enforced = self.report.enforced.as_ref()?;
         Some(enforced.mirrored_patterns == policy.mirrored_patterns && enforced.exclusions == policy.exclusions)

@@ -1,15 +1,13 @@
 //! Catalog operations on links to other clusters.
 
-use mainstem_protocol::feature::Feature;
-
+use super::Origin;
 use super::catalog::Catalog;
 use super::operations::{OperationError, outcome_error};
 use super::region::ConfiguredLink;
 use super::view::View;
-use super::{AdminError, Origin};
 use crate::machine::MetaOutcome;
+use crate::wire::internal as pb;
 use crate::wire::internal::meta_command::Op;
-use crate::wire::{internal as pb, v1};
 
 /// Changes the catalog's links to other clusters.
 pub struct RemoteAdmin<'a> {
@@ -22,29 +20,8 @@ impl<'a> RemoteAdmin<'a> {
         Self { view, catalog }
     }
 
-    /// Proposes a change to the links. Requires cluster version 2, because a version 1 node would stop when it applied
-    /// the command.
+    /// Proposes a change to the links.
     pub(super) async fn change(&self, origin: Origin, op: Op) -> Result<pb::ClusterRecord, OperationError> {
-        if !Feature::Links.is_active(self.view.feature_level()) {
-            let what = "links to other clusters need cluster version 2; see `mainstem cluster upgrade`";
-            return Err(AdminError::NotReady(what.into()).into());
-        }
-        if let Op::SetRemote(pb::SetRemote {
-            remote: Some(remote), ..
-        }) = &op
-            && remote.rights().any(|right| right == v1::RemoteRight::Messages)
-            && !Feature::MessagesRight.is_active(self.view.feature_level())
-        {
-            let what = "the right `messages` needs cluster version 3; see `mainstem cluster upgrade`";
-            return Err(AdminError::NotReady(what.into()).into());
-        }
-        let has_options = matches!(&op, Op::SetRemote(set) if set.sharing.is_some() || !set.protect.is_empty());
-        if (has_options || matches!(op, Op::UpdateLink(_)))
-            && !Feature::LinkOptions.is_active(self.view.feature_level())
-        {
-            let what = "link options and failover records need cluster version 4; see `mainstem cluster upgrade`";
-            return Err(AdminError::NotReady(what.into()).into());
-        }
         let outcome = self.catalog.propose_as(origin, op).await?;
         if let MetaOutcome::ClusterChanged(cluster) = &outcome {
             return Ok(pb::ClusterRecord::clone(cluster));

@@ -6,13 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use mainstem_protocol::feature::Feature;
 use tokio_util::sync::CancellationToken;
 
 use super::catalog::Catalog;
 use super::executor::{self, Executor, GroupTasks, PingHandler};
 use super::local::LocalNode;
-use super::membership::read_admin_key;
+use super::membership::{WaitReason, read_admin_key};
 use super::view::View;
 use super::{AdminError, Control, StreamAdmin, clocks, eviction, peer_service, reconcile, version};
 use crate::base::alarms::Alarms;
@@ -116,6 +115,10 @@ pub struct MetaStart {
     pub replica: ReplicaId,
     /// True if this node founds or has founded the cluster.
     pub founder: bool,
+    /// Receives the reason why the start waits for a migration.
+    pub wait_reason: WaitReason,
+    /// Ends the wait for a migration.
+    pub stop: CancellationToken,
 }
 
 impl Control {
@@ -153,7 +156,7 @@ impl Control {
     ///
     /// A standalone node founds its cluster on first start, and returns when all groups have elected a leader and
     /// applied their logs. A cluster member returns when it has loaded the catalog. Data groups do not wait for the
-    /// catalog's quorum.
+    /// catalog's quorum, unless the cluster needs a migration.
     pub async fn start(self: &Arc<Self>, meta_start: Option<MetaStart>, tasks: &Tasks) -> Result<(), AdminError> {
         self.start_with_admin_key(meta_start, None, tasks).await
     }
@@ -181,6 +184,7 @@ impl Control {
         meta.wait_ready(START_TIMEOUT).await?;
         self.found_cluster(uuid::Uuid::now_v7().simple().to_string(), None, key_file)
             .await?;
+        self.migrate_as_leader().await?;
         self.register_as_leader().await?;
         self.start_groups().await?;
         for group in self.local.groups.all() {
@@ -234,12 +238,20 @@ impl Control {
                 ..pb::ClusterSettings::default()
             };
             self.found_cluster(start.cluster_id, Some(settings), key_file).await?;
-            self.register_as_leader().await?;
+            // The log may have held an existing catalog. The node then registers after the migration.
+            if !self.local.view.awaits_migration() {
+                self.register_as_leader().await?;
+            }
         } else if let Err(error) = started {
             // Start the other known groups anyway. This replica is retried or replaced later.
             tracing::error!(%replica, %error, "cannot start this node's catalog replica");
         }
         tasks.spawn("registration", register(self.clone(), tasks.token()));
+        let control = self.clone();
+        tasks.spawn_cancellable(
+            "migration",
+            async move { control.run_migration(&start.wait_reason).await },
+        );
         let (mut changes, begun) = (self.local.view.watch(), tokio::time::Instant::now());
         // Check the deadline only between iterations, so that starting a replica is never cancelled halfway.
         while self.local.view.cluster().is_none() && begun.elapsed() < START_TIMEOUT {
@@ -252,6 +264,7 @@ impl Control {
                 "this node has not received the catalog from its cluster yet and serves no requests until it does"
             );
         }
+        self.await_migration(&start.stop).await;
         self.start_groups().await?;
         let all = self.local.groups.all();
         let leaders_known = futures_util::future::join_all(all.iter().map(|group| async move {
@@ -295,7 +308,7 @@ impl Control {
             cluster_version: CLUSTER_VERSION,
             admin: admin_key.as_ref().map(v1::Credential::from),
         };
-        // At this level, an earlier release refuses to apply the entry instead of ignoring the fields that it lacks.
+        // At this level, an older binary refuses to apply the entry instead of ignoring its unknown fields.
         self.local.view.learn_level(FEATURE_LEVEL);
         self.propose_at_start(pb::meta_command::Op::InitCluster(init)).await
     }
@@ -337,11 +350,8 @@ impl Control {
                 return;
             }
             // The other voters may have no leader because they need the old replica's vote. Keep it until a leader
-            // confirms that it is no longer a voter. Leaders at cluster version 1 do not send this confirmation.
-            let is_version_unknown = known.is_none() && self.local.groups.is_unrecoverable(id, former);
-            if (is_version_unknown || Feature::KeepFormerVoter.is_active(self.local.view.feature_level()))
-                && !self.catalog.liveness.has_no_vote(former)
-            {
+            // confirms that it is no longer a voter.
+            if !self.catalog.liveness.has_no_vote(former) {
                 return;
             }
             tracing::warn!(%replica, "replacing this node's catalog replica");
@@ -362,6 +372,9 @@ impl Control {
     /// Starts every group that has a replica on this node and is not running. A replica with damaged data does not keep
     /// the others from starting.
     pub(super) async fn start_groups(&self) -> Result<(), ProposeError> {
+        if self.local.view.awaits_migration() {
+            return Ok(());
+        }
         let groups = &self.local.groups;
         for place in self.local.view.groups() {
             for (replica, node) in &place.replicas {

@@ -144,7 +144,7 @@ impl StreamAdmin {
     ) -> Result<(Arc<StreamView>, bool), AdminError> {
         let view = &self.local.view;
         let validate = |spec: &v1::StreamSpec| {
-            let spec = spec::normalise(spec).and_then(|spec| spec::for_level(spec, view.feature_level()));
+            let spec = spec::normalise(spec).and_then(|spec| spec::supported_at(spec, view.feature_level()));
             spec.map_err(|e| AdminError::Invalid(e.to_string()))
         };
         let namespace = spec::namespace(&requested.namespace).map_err(|e| AdminError::Invalid(e.to_string()))?;
@@ -158,7 +158,6 @@ impl StreamAdmin {
         let mut spec = spec::with_queue_default(&requested, current, view.feature_level());
         self.choose_replicas(&mut spec);
         let spec = validate(&spec)?;
-        self.check_feature_level(&spec)?;
         if spec.sealed {
             let why = "sealed: a stream cannot be created sealed; create it, publish its messages, then seal it with \
                 an update";
@@ -190,18 +189,6 @@ impl StreamAdmin {
             .wait_for_outcome(&namespace, &name, outcome, |s| s.state != v1::StreamState::Creating)
             .await?;
         Ok((stream, existed))
-    }
-
-    /// Rejects settings that require a higher feature level than the cluster's.
-    fn check_feature_level(&self, spec: &v1::StreamSpec) -> Result<(), AdminError> {
-        let newer = spec::newer_settings(spec);
-        if newer.is_empty() || Feature::ExtendedStreamOptions.is_active(self.local.view.feature_level()) {
-            return Ok(());
-        }
-        Err(AdminError::NotReady(format!(
-            "{}: needs cluster version 2; see `mainstem cluster upgrade`",
-            newer.join(", ")
-        )))
     }
 
     /// Waits until this node's copy of the catalog contains `record` and the stream satisfies `done`. Returns the
@@ -373,13 +360,18 @@ impl StreamAdmin {
     ) -> Result<Arc<StreamView>, AdminError> {
         let has_all_shards = |stream: &StreamView| stream.pending_shards.is_empty();
         let stream = self.wait_for_outcome(namespace, name, outcome, has_all_shards).await?;
-        self.wait_for_shards(stream.id).await;
-        let mut behind = self.local.view.shards_behind(stream.id);
-        behind.extend(self.local.view.shards_still_open(stream.id));
+        self.require_applied(stream.id).await.map(|()| stream)
+    }
+
+    /// Fails unless the stream's shards apply its latest settings in time.
+    pub(super) async fn require_applied(&self, stream: StreamId) -> Result<(), AdminError> {
+        self.wait_for_shards(stream).await;
+        let mut behind = self.local.view.shards_behind(stream);
+        behind.extend(self.local.view.shards_still_open(stream));
         behind.sort_unstable();
         behind.dedup();
         if behind.is_empty() {
-            Ok(stream)
+            Ok(())
         } else {
             Err(shard_apply_timeout(
                 &behind,
@@ -458,19 +450,13 @@ impl StreamAdmin {
             self.set_replica_target(&mut spec, spec::target_of_edit(&current.spec, requested, paths));
             spec
         });
-        let spec = spec.and_then(|spec| spec::for_level(spec, self.local.view.feature_level()));
+        let spec = spec.and_then(|spec| spec::supported_at(spec, self.local.view.feature_level()));
         let mut spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
-        if spec.subjects != current.spec.subjects && Feature::KeptKeyPrefix.is_active(self.local.view.feature_level()) {
+        if spec.subjects != current.spec.subjects {
             spec.key_prefix = mainstem_protocol::wire::topics::key_prefix_after(&current.spec, &spec);
         }
-        self.check_feature_level(&spec)?;
         self.check_added_subjects(&current.spec, &spec)?;
         self.check_dedicated(&current, &spec)?;
-        let is_history_fixed = !Feature::HistoryEdits.is_active(self.local.view.feature_level());
-        if is_history_fixed && spec.max_per_subject != current.spec.max_per_subject {
-            let why = "max_per_subject: changing it needs cluster version 4; see `mainstem cluster upgrade`";
-            return Err(AdminError::Invalid(why.to_owned()));
-        }
         Ok(pb::UpdateStream {
             owners: self
                 .local
@@ -495,7 +481,7 @@ impl StreamAdmin {
         new: &mut v1::StreamSpec,
         paths: &[String],
     ) -> Option<pb::StandbyChange> {
-        if !new.is_mirrored() || !Feature::StandbyChanges.is_active(self.local.view.feature_level()) {
+        if !new.is_mirrored() {
             return None;
         }
         if !current.spec.is_mirrored() {
@@ -526,14 +512,11 @@ impl StreamAdmin {
         }
         let view = &self.local.view;
         let mut groups = current.shards.iter().filter_map(|place| view.group_record(place.group));
-        let why = if !Feature::DedicatedEdits.is_active(view.feature_level()) {
-            "changing it needs cluster version 4; see `mainstem cluster upgrade`"
-        } else if new.dedicated && self.local.peers.is_none() && groups.any(|group| group.pooled) {
-            "a node without a peer listener cannot move shards between Raft groups"
-        } else {
-            return Ok(());
-        };
-        Err(AdminError::Invalid(format!("dedicated: {why}")))
+        if new.dedicated && self.local.peers.is_none() && groups.any(|group| group.pooled) {
+            let why = "dedicated: a node without a peer listener cannot move shards between Raft groups";
+            return Err(AdminError::Invalid(why.to_owned()));
+        }
+        Ok(())
     }
 
     pub(super) async fn wait_for_outcome(

@@ -1,9 +1,8 @@
 //! The cluster versions that a node supports, and the version that it advertises in the catalog.
 //!
-//! A node's catalog record advertises only the active version, even if its binary supports a higher one. A catalog
-//! leader of an earlier release activates a version as soon as all records advertise it. It would do so despite a hold,
-//! and even if its own record is left over from before a rollback. The `upgrade` module raises the records immediately
-//! before it activates a version.
+//! A node's catalog record advertises only the active version, even if its binary supports a higher one. The
+//! catalog therefore rejects the activation of a version if a node has been rolled back since it responded. The
+//! `upgrade` module raises the records immediately before it activates a version.
 
 use super::view::View;
 use crate::wire::internal as pb;
@@ -13,8 +12,7 @@ pub(super) fn active(view: &View) -> u32 {
     view.cluster().map_or(1, |cluster| cluster.cluster_version.max(1))
 }
 
-/// Returns the highest cluster version that a node is known to support. Earlier releases advertise that version in
-/// their record instead of their report. Nodes that predate cluster versions support version 1.
+/// Returns the highest cluster version that a node is known to support.
 pub(super) fn supported_by(node: &pb::NodeRecord, report: Option<&pb::NodeReport>) -> u32 {
     let reported = report.map_or(0, |report| report.cluster_version_max);
     node.cluster_version_max.max(reported).max(1)

@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::link::LinkSet;
 use super::local::LocalCluster;
-use super::version::{self, VersionMismatch};
+use super::version::{self, OutdatedCluster, VersionMismatch};
 use crate::base::Principal;
 use crate::service::LinkOperation;
 use crate::wire::v1::RemoteRight;
@@ -48,6 +47,8 @@ pub(super) enum AccessError {
     OwnCluster,
     #[error(transparent)]
     Version(#[from] VersionMismatch),
+    #[error(transparent)]
+    Outdated(#[from] OutdatedCluster),
     #[error(
         "{caller:?} has linked this address as {expected:?}, but its cluster is called {own:?}: link it only under its \
          own name"
@@ -123,11 +124,18 @@ impl AccessControl {
         caller: &str,
         operation: impl Into<LinkOperation>,
     ) -> Result<CancellationToken, AccessError> {
+        self.check_level(caller)?;
         // Lock before reading the rights, so that a revocation after the check still cancels the token.
         let mut calls = self.calls.lock();
         let checked = operation.into().check(&self.local.record(), caller);
         checked.map_err(|error| AccessError::Denied(error.message))?;
         Ok(calls.entry(caller.to_owned()).or_default().clone())
+    }
+
+    /// Checks the version that the caller has reported on this cluster's link to it, because its requests have none.
+    fn check_level(&self, caller: &str) -> Result<(), OutdatedCluster> {
+        let level = self.links.get(caller).and_then(|link| *link.feature_level.lock());
+        level.map_or(Ok(()), |level| version::check_level(caller, level))
     }
 
     /// Returns true if `cluster` has been granted `right`.
@@ -204,8 +212,7 @@ impl AccessControl {
             },
             refused: rejection.unwrap_or_default(),
             cut_off: self.local.control.is_partitioned(),
-            // Once this version is active, no node can return to a release that ignores users.
-            enforces_users: Feature::AccessControl.is_active(record.cluster_version),
+            enforces_users: true,
             feature_level: self.local.control.view().feature_level(),
         }
     }
@@ -217,7 +224,7 @@ impl AccessControl {
         certified: &CertifiedNames,
     ) -> Result<(), AccessError> {
         let (own, caller) = (self.local.cluster_name.clone(), hello.cluster_name.clone());
-        if record.cluster_id.is_empty() {
+        if record.cluster_id.is_empty() || self.local.control.view().awaits_migration() {
             return Err(AccessError::NotReady(own));
         }
         if hello.cluster_id == record.cluster_id {
@@ -236,7 +243,7 @@ impl AccessControl {
         if !remote.cluster_id.is_empty() && remote.cluster_id != hello.cluster_id {
             return Err(AccessError::CallerRebuilt { own, caller });
         }
-        Ok(())
+        Ok(self.check_level(&caller)?)
     }
 
     /// Records a rejected caller for the link status report.

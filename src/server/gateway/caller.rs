@@ -1,18 +1,15 @@
 //! Identifies the caller of a request between clusters.
 //!
 //! The first value of the `mainstem-passed-on` header is the name of the calling cluster. The second value is `link`
-//! for the cluster's own requests, or `user NAME MODE` for a forwarded request. Earlier releases replace all values of
-//! the header when they forward, so their clients cannot forge the second value. They also ignore it when they receive.
+//! for the cluster's own requests, or `user NAME MODE` for a forwarded request.
 //!
 //! `NAME` is the name in the calling cluster, so it has the form `HOME/NAME` for a carried user.
 
 use http::{HeaderMap, HeaderValue};
 
 use super::access::AccessError;
-use super::link::Link;
 use crate::base::{ForwardedCaller, ForwardedMode};
-use crate::model::access::{ANONYMOUS, check_user_name};
-use crate::service::{Permission, RequestContext, ServiceError};
+use crate::model::access::check_user_name;
 use crate::wire::PASSED_ON_HEADER;
 
 const LINK: &str = "link";
@@ -25,25 +22,6 @@ fn mode_name(mode: ForwardedMode) -> &'static str {
         ForwardedMode::Watched => "watched",
         ForwardedMode::Closed => "closed",
     }
-}
-
-/// Decides how a caller is presented to another cluster. Fails if that cluster could not restrict the caller.
-pub(super) fn present(context: &RequestContext, link: &Link, cluster: &str) -> Result<ForwardedCaller, ServiceError> {
-    if link.enforces_users() {
-        return Ok(context.forwarded());
-    }
-    context.hold(Permission::Admin).map_err(|error| ServiceError {
-        message: format!(
-            "cluster {cluster:?} is older than cluster version 3 and cannot check the grants of user {:?}, so this \
-             closed cluster forwards only the requests of its administrators; upgrade cluster {cluster:?}, and \
-             check it with `mainstem cluster upgrade` there",
-            context.user()
-        ),
-        ..error
-    })?;
-    // The other cluster cannot have users yet, so its upgraded nodes would deny everything in a stricter mode.
-    let (name, mode) = (context.user().to_owned(), ForwardedMode::Open);
-    Ok(ForwardedCaller::User { name, mode })
 }
 
 /// Sets the caller of an outgoing request, replacing any values that a client has sent.
@@ -61,17 +39,11 @@ pub(super) fn write(headers: &mut HeaderMap, cluster: &str, caller: &ForwardedCa
 /// Returns the origin of an incoming request within the calling cluster. `is_internal` is true for the methods of the
 /// internal gateway service, which only a cluster itself may call.
 pub(super) fn read(headers: &HeaderMap, is_internal: bool) -> Result<ForwardedCaller, AccessError> {
-    let Some(value) = headers.get_all(PASSED_ON_HEADER).iter().nth(1) else {
-        // An earlier release has no users, and does not mark its own requests.
-        return Ok(if is_internal {
-            ForwardedCaller::Link
-        } else {
-            ForwardedCaller::User {
-                name: ANONYMOUS.to_owned(),
-                mode: ForwardedMode::Open,
-            }
-        });
-    };
+    let value = headers
+        .get_all(PASSED_ON_HEADER)
+        .iter()
+        .nth(1)
+        .ok_or(AccessError::BadCaller)?;
     // Ignore further words, so that a later release can add some.
     let mut words = value.to_str().unwrap_or_default().split(' ');
     match (words.next(), words.next(), words.next()) {
@@ -118,13 +90,6 @@ mod tests {
     }
 
     #[test]
-    fn earlier_release_is_anonymous_except_for_internal_methods() {
-        let anonymous = user(ANONYMOUS, ForwardedMode::Open);
-        assert_eq!(read(&headers(&["eu"]), false).ok(), Some(anonymous));
-        assert_eq!(read(&headers(&["eu"]), true).ok(), Some(ForwardedCaller::Link));
-    }
-
-    #[test]
     fn malformed_caller_is_rejected() {
         for value in [
             "",
@@ -138,5 +103,6 @@ mod tests {
             assert!(read(&headers(&["eu", value]), false).is_err(), "{value:?}");
         }
         assert!(read(&headers(&["eu", "user anna open"]), true).is_err());
+        assert!(read(&headers(&["eu"]), true).is_err());
     }
 }

@@ -112,18 +112,6 @@ fn changes(
     (listed.into_values().collect(), deleted)
 }
 
-/// Converts the error of a `ShareUsers` call. An earlier release requires the right `admin` for every method that it
-/// does not know, but granting that right would not help.
-fn share_users_error(status: tonic::Status) -> CallError {
-    // Only the suggested command identifies the missing right, which is the last one in its list.
-    let suggestion = status.message().rsplit_once(" --allow ");
-    let requires_admin = suggestion.is_some_and(|(_, rights)| rights.contains("admin`"));
-    if requires_admin || status.code() == tonic::Code::Unimplemented {
-        return CallError::Status("it runs an earlier release, which cannot list or share its users".to_owned());
-    }
-    status.into()
-}
-
 impl Gateway {
     /// Responds to a linked cluster with one page of users.
     pub(super) async fn share_users(
@@ -187,8 +175,7 @@ impl Gateway {
         let mut client = self.links.client(cluster)?;
         let response = timeout(RESPONSE_TIMEOUT, client.share_users(self.local.as_cluster(request))).await;
         Ok(response
-            .map_err(|_| CallError::NoResponse(RESPONSE_TIMEOUT))?
-            .map_err(share_users_error)?
+            .map_err(|_| CallError::NoResponse(RESPONSE_TIMEOUT))??
             .into_inner())
     }
 
@@ -341,27 +328,5 @@ impl Gateway {
         command.stored.clear();
         command.deleted.clear();
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tonic::Status;
-
-    use super::share_users_error;
-
-    #[test]
-    fn earlier_release_is_not_reported_as_a_missing_right() {
-        let denied = |rights: &str| {
-            Status::permission_denied(format!(
-                "run `mainstem gateway add us --allow {rights}` in that cluster"
-            ))
-        };
-        for status in [denied("admin"), denied("read,mirror,admin"), Status::unimplemented("")] {
-            assert!(share_users_error(status).to_string().contains("earlier release"));
-        }
-        for rights in ["read", "admin,read"] {
-            assert_eq!(share_users_error(denied(rights)).to_string(), denied(rights).message());
-        }
     }
 }

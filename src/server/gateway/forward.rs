@@ -133,7 +133,7 @@ async fn forward_to(forwarder: &Forwarder, cluster: &str, mut request: Request) 
     })?;
     let (mut channel, silent) = link.channel_for(lane).map_err(|LinkDown(why)| unreachable(why))?;
     let mode = context.mode();
-    let caller = caller::present(&context, &link, cluster)?;
+    let caller = context.forwarded();
     metrics::counter!(names::GATEWAY_FORWARDED_REQUESTS_TOTAL).increment(1);
     let is_session = is_session(request.uri().path());
     let headers = request.headers_mut();

@@ -50,18 +50,24 @@ pub(super) fn deletes_on_ack(spec: &v1::StreamSpec) -> bool {
     }
 }
 
-/// Returns the holds of a stream after `cluster` has declared the holds `wanted`.
-fn holds_after(current: &[pb::SourceHold], cluster: &str, now_us: u64, wanted: &BTreeSet<u64>) -> Vec<pb::SourceHold> {
+/// The name of each hold's destination stream, by the hold's ID.
+type Wanted = BTreeMap<u64, String>;
+
+/// Returns the holds of a stream after `cluster` has declared the holds `wanted`, which replace the awaited ones of their
+/// destinations.
+fn holds_after(current: &[pb::SourceHold], cluster: &str, now_us: u64, wanted: &Wanted) -> Vec<pb::SourceHold> {
     let stays = |hold: &&pb::SourceHold| {
-        hold.cluster != cluster || hold.placed_us.abs_diff(now_us) < HOLD_AGE_MIN_US || wanted.contains(&hold.id)
+        hold.cluster != cluster || hold.placed_us.abs_diff(now_us) < HOLD_AGE_MIN_US || wanted.contains_key(&hold.id)
     };
     let mut holds: Vec<_> = current.iter().filter(stays).cloned().collect();
-    for &id in wanted.iter().take(HOLDS_MAX) {
+    for (&id, destination) in wanted.iter().take(HOLDS_MAX) {
+        holds.retain(|hold| !(hold.is_awaited() && hold.destination == *destination));
         if !holds.iter().any(|hold| hold.id == id && hold.cluster == cluster) {
             holds.push(pb::SourceHold {
                 id,
                 cluster: cluster.to_owned(),
                 placed_us: now_us,
+                destination: destination.clone(),
             });
         }
     }
@@ -92,6 +98,7 @@ impl Gateway {
                     },
                     namespace: stream.spec.namespace.clone(),
                     stream: source.stream.clone(),
+                    destination: stream.spec.name.clone(),
                 });
             }
         }
@@ -115,11 +122,11 @@ impl Gateway {
         }
         let held = self.local.control.view().streams_with_holds().into_iter();
         let held = held.filter(|stream| stream.state == v1::StreamState::Active);
-        let mut wanted: BTreeMap<_, _> = held.map(|stream| (stream.id, (stream, BTreeSet::new()))).collect();
+        let mut wanted: BTreeMap<_, _> = held.map(|stream| (stream.id, (stream, Wanted::new()))).collect();
         for source in &declared.sources {
             if let Some(stream) = self.stream_to_hold(source) {
-                let (_, ids) = wanted.entry(stream.id).or_insert((stream, BTreeSet::new()));
-                ids.insert(source.id);
+                let (_, ids) = wanted.entry(stream.id).or_insert((stream, Wanted::new()));
+                ids.insert(source.id, source.destination.clone());
             }
         }
         let (mut updates, mut is_exact) = (Vec::new(), true);
@@ -127,7 +134,7 @@ impl Gateway {
             let holds = holds_after(&stream.holds, cluster, self.local.clock.now_us(), &ids);
             is_exact &= holds
                 .iter()
-                .all(|hold| hold.cluster != cluster || ids.contains(&hold.id));
+                .all(|hold| hold.cluster != cluster || ids.contains_key(&hold.id));
             if holds != stream.holds {
                 updates.push(self.replace_holds(stream, holds));
             }
@@ -193,7 +200,10 @@ impl Gateway {
     /// Ends the holds of the clusters that may no longer copy this cluster's streams.
     async fn release_unlinked(&self) {
         let held = self.local.control.view().streams_with_holds();
-        let holds = held.iter().flat_map(|stream| &stream.holds);
+        let holds = held
+            .iter()
+            .flat_map(|stream| &stream.holds)
+            .filter(|hold| !hold.is_awaited());
         let clusters: BTreeSet<&str> = holds.map(|hold| hold.cluster.as_str()).collect();
         let remotes = self.local.record().remotes;
         for cluster in clusters {
@@ -245,11 +255,11 @@ mod tests {
 
     #[test]
     fn only_a_later_declaration_of_the_same_cluster_ends_a_hold() {
-        let later = 7 + HOLD_AGE_MIN_US;
-        let held = holds_after(&[], "us", 7, &BTreeSet::from([1]));
-        assert_eq!(holds_after(&held, "us", later, &BTreeSet::from([1])), held);
-        assert_eq!(holds_after(&held, "us", later - 1, &BTreeSet::new()), held);
-        assert_eq!(holds_after(&held, "ap", later, &BTreeSet::new()), held);
-        assert_eq!(holds_after(&held, "us", later, &BTreeSet::new()), []);
+        let (later, wanted) = (7 + HOLD_AGE_MIN_US, Wanted::from([(1, "archive".to_owned())]));
+        let held = holds_after(&[], "us", 7, &wanted);
+        assert_eq!(holds_after(&held, "us", later, &wanted), held);
+        assert_eq!(holds_after(&held, "us", later - 1, &Wanted::new()), held);
+        assert_eq!(holds_after(&held, "ap", later, &Wanted::new()), held);
+        assert_eq!(holds_after(&held, "us", later, &Wanted::new()), []);
     }
 }

@@ -102,7 +102,7 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
     request.extensions_mut().insert(principal);
     // Remove the routing header, so that a request is never forwarded twice.
     request.headers_mut().remove(CLUSTER_HEADER);
-    // Earlier releases forward their clients' keys, which are not credentials in this cluster.
+    // The caller is the linked cluster, so no key may change its identity.
     request.headers_mut().remove(AUTHORIZATION);
     let end = async move {
         revoked.cancelled().await;

@@ -48,7 +48,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use futures_util::future::BoxFuture;
-use mainstem_protocol::feature::Feature;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -240,18 +239,6 @@ impl Links for Gateway {
 
     fn taken_over_by(&self, stream: &StreamView) -> Option<String> {
         self.uncommitted_writer(stream)
-    }
-
-    fn older_copies<'a>(
-        &'a self,
-        stream: &'a StreamView,
-        feature: Feature,
-    ) -> BoxFuture<'a, Vec<(String, Option<pb::CopyState>)>> {
-        Box::pin(self.query_older_copies(stream, feature))
-    }
-
-    fn all_have(&self, feature: Feature) -> bool {
-        !self.links.names().iter().any(|cluster| self.may_lack(cluster, feature))
     }
 
     fn declare<'a>(

@@ -13,6 +13,7 @@ use super::error::CallError;
 use super::in_flight::InFlightCalls;
 use super::link::LinkSet;
 use super::local::LocalCluster;
+use crate::base::reason;
 use crate::control::region::{RemoteStreams, StreamIds};
 use crate::control::view::Directory;
 use crate::machine::meta::{Listing, StoredNames};
@@ -20,7 +21,7 @@ use crate::model::limits::STREAMS_MAX;
 use crate::service::{ServiceError, drained};
 use crate::wire::internal as pb;
 
-/// Time for which a poll waits for a change. Earlier releases do not wait, and are polled at this interval.
+/// Time for which a poll waits for a change.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum delay between polls, which batches rapid changes.
 const POLL_DELAY: Duration = Duration::from_millis(5);
@@ -30,8 +31,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
 const PAGE_BYTES: usize = 1 << 20;
 /// Maximum number of requests for one listing: twice the number of partitions.
 const PAGES_MAX: usize = 512;
-/// Maximum size of the names in a response to an earlier release.
-const NAMES_BYTES_MAX: usize = 16 << 20;
 /// Time that a declaration waits for a linked cluster.
 const DECLARE_TIMEOUT: Duration = Duration::from_secs(2);
 const DECLARE_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -44,8 +43,6 @@ struct Received {
     listing: Listing,
     /// The other cluster shares names with this one.
     shares: bool,
-    /// Set if the other cluster runs an earlier release.
-    legacy_version: Option<String>,
 }
 
 /// This node's polls of one linked cluster.
@@ -168,8 +165,7 @@ impl StreamNames {
                 return;
             }
             wait = stored.is_none() || self.stored(cluster).next_command(cluster, wanted).is_none();
-            let is_legacy = received.legacy_version.is_some();
-            sleep(if is_legacy { POLL_INTERVAL } else { POLL_DELAY }).await;
+            sleep(POLL_DELAY).await;
         }
     }
 
@@ -230,7 +226,6 @@ impl StreamNames {
         let mut client = self.links.client(cluster)?;
         for page in 0..PAGES_MAX {
             let request = self.local.as_cluster(pb::ListNamesRequest {
-                version: received.legacy_version.take().unwrap_or_default(),
                 known: Some(pb::KnownListing {
                     digests: received.listing.digests(),
                     shares: received.shares,
@@ -238,12 +233,11 @@ impl StreamNames {
                 }),
             });
             let response = timeout(RESPONSE_TIMEOUT, client.list_names(request)).await;
-            let mut response = response
-                .map_err(|_| CallError::NoResponse(RESPONSE_TIMEOUT))??
-                .into_inner();
-            let Some(update) = response.update.take() else {
-                return Ok(from_legacy_response(received.listing, response));
-            };
+            let response = response.map_err(|_| CallError::NoResponse(RESPONSE_TIMEOUT))??;
+            let update = response
+                .into_inner()
+                .update
+                .ok_or_else(|| CallError::Status("it has sent no list of streams".to_owned()))?;
             let more = update.more;
             received.shares = update.shares;
             received.listing.apply(update);
@@ -265,9 +259,9 @@ impl StreamNames {
         mut draining: watch::Receiver<bool>,
     ) -> Result<pb::ListNamesResponse, ServiceError> {
         let directory = self.directory();
-        let Some(known) = request.known else {
-            return Ok(legacy_response(&directory.own(), &request.version));
-        };
+        let known = request
+            .known
+            .ok_or_else(|| ServiceError::new(reason::BAD_REQUEST, "the request has no `known`"))?;
         // A partitioned node must not make the caller forget recent streams.
         self.local.control.catch_up().await?;
         if known.wait {
@@ -280,10 +274,7 @@ impl StreamNames {
         }
         let mut update = directory.own().update_for(&known.digests, PAGE_BYTES);
         update.shares = directory.is_offered_to(caller);
-        Ok(pb::ListNamesResponse {
-            update: Some(update),
-            ..pb::ListNamesResponse::default()
-        })
+        Ok(pb::ListNamesResponse { update: Some(update) })
     }
 
     fn has_outage(&self, cluster: &str) -> bool {
@@ -317,9 +308,6 @@ impl StreamNames {
 
     async fn declare_once(&self, cluster: &str, stream: &pb::DirectoryEntry) -> Result<pb::DeclareResponse, CallError> {
         let mut client = self.links.client(cluster)?;
-        if self.received(cluster).legacy_version.is_some() {
-            return Ok(pb::DeclareResponse::default());
-        }
         let stream = Some(stream.clone());
         let response = client
             .declare(self.local.as_cluster(pb::DeclareRequest { stream }))
@@ -348,46 +336,5 @@ impl StreamNames {
             shares,
             ..pb::DeclareResponse::default()
         })
-    }
-}
-
-/// Builds the response for an earlier release, which receives all names whenever one has changed.
-fn legacy_response(listing: &Listing, known_version: &str) -> pb::ListNamesResponse {
-    let version = format!("{:016x}", listing.digest());
-    let (is_new, mut names, mut bytes) = (version != known_version, Vec::new(), 0);
-    for entry in written(listing) {
-        bytes += entry.namespace.len() + entry.name.len() + entry.stream_id.len() + 12;
-        if !is_new || bytes > NAMES_BYTES_MAX {
-            break;
-        }
-        names.push(pb::StreamName {
-            namespace: entry.namespace.clone(),
-            name: entry.name.clone(),
-            stream_id: entry.stream_id.clone(),
-        });
-    }
-    pb::ListNamesResponse {
-        version,
-        is_new,
-        names,
-        update: None,
-    }
-}
-
-fn from_legacy_response(known: Listing, response: pb::ListNamesResponse) -> Received {
-    let mut listing = if response.is_new { Listing::default() } else { known };
-    for stream in response.names {
-        let entry = pb::DirectoryEntry {
-            namespace: stream.namespace,
-            name: stream.name,
-            stream_id: stream.stream_id,
-            ..pb::DirectoryEntry::default()
-        };
-        listing.insert(Arc::new(entry.with_digest()));
-    }
-    Received {
-        listing,
-        shares: false,
-        legacy_version: Some(response.version),
     }
 }

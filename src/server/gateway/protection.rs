@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
@@ -89,12 +88,7 @@ impl ProtectionReports {
     async fn poll(&self, cluster: &str, update_count: bool) {
         let protection = self.refresh(cluster).await;
         self.track_gaps(cluster, &protection);
-        let mut summary = protection.report.summary.clone().unwrap_or_default();
-        if !Feature::MirroredDurability.is_active(self.local.broker.view().feature_level())
-            && let Some(policy) = &mut summary.policy
-        {
-            policy.mirrored_patterns.clear();
-        }
+        let summary = protection.report.summary.clone().unwrap_or_default();
         let stored = self
             .local
             .record()
@@ -180,7 +174,7 @@ impl ProtectionReports {
         protection
     }
 
-    /// The report is empty if the cluster runs an earlier release, or does not grant the `mirror` right.
+    /// The report is empty if the cluster does not grant the `mirror` right.
     async fn request(&self, cluster: &str, version: u64) -> Result<pb::ProtectionReport, CallError> {
         let mut client = self.links.client(cluster)?;
         let request = self.local.as_cluster(pb::CompareCopiesRequest {

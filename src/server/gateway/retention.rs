@@ -3,7 +3,7 @@
 //! With interest or work-queue retention, the writer's consumers decide when a message is deleted, and every mirror
 //! applies the same deletions. Each consumer in the origin cluster therefore needs a counterpart in the promoted
 //! cluster that retains the same messages. A standby consumer is such a counterpart. Consumers are compared only if
-//! they are not mirrored, because of a name conflict or because a cluster is below cluster version 3.
+//! they are not mirrored, because of a name conflict or because the origin has not confirmed that.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -11,7 +11,6 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 
 use super::error::{CallError, PromotionError};
-use super::feed::mirrors_consumers;
 use super::link::LinkSet;
 use super::local::LocalCluster;
 use crate::base::abbreviate_list;
@@ -57,11 +56,8 @@ impl RetentionCheck<'_> {
         }
         let shards = self.local.broker.shards_of(stream, &[])?;
         let first = shards.first().ok_or(PromotionError::NoShards)?;
-        let mut name_conflicts = HashSet::new();
-        if mirrors_consumers(&self.local.broker) {
-            let summary = self.local.broker.consumers().consumer_summary(first, false).await?;
-            name_conflicts.extend(summary.conflicts);
-        }
+        let summary = self.local.broker.consumers().consumer_summary(first, false).await?;
+        let name_conflicts: HashSet<_> = summary.conflicts.into_iter().collect();
         if are_followed && name_conflicts.is_empty() {
             return Ok(None);
         }

@@ -59,16 +59,15 @@ fn open_error(link: &Link, cluster: &str, status: &Status) -> ServiceError {
         unreachable(cluster, why)
     } else if code == Code::FailedPrecondition {
         ServiceError::new(reason::REMOTE_DENIED, why)
-    } else if matches!(code, Code::PermissionDenied | Code::Unimplemented) {
-        let message =
-            format!("cluster {cluster:?} must be upgraded, or must allow this cluster to read or publish: {why}");
+    } else if code == Code::PermissionDenied {
+        let message = format!("cluster {cluster:?} must allow this cluster to read or publish: {why}");
         ServiceError::new(reason::REMOTE_DENIED, message)
     } else {
         lost(cluster, why)
     }
 }
 
-/// Denies a user. A missing right or an older release denies the call with `PERMISSION_DENIED`, so the code must differ.
+/// Denies a user. A missing right denies the call with `PERMISSION_DENIED`, so the code must differ.
 fn denied(why: impl ToString) -> Status {
     Status::failed_precondition(why.to_string())
 }
@@ -105,11 +104,7 @@ impl NatsLinks for MessageLinks {
             local.control.view().watch_access(),
         );
         let mut headers = HeaderMap::new();
-        caller::write(
-            &mut headers,
-            &local.cluster_name,
-            &caller::present(context, &link, cluster)?,
-        );
+        caller::write(&mut headers, &local.cluster_name, &context.forwarded());
         let request = Request::from_parts(
             MetadataMap::from_headers(headers),
             Extensions::new(),

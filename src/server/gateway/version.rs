@@ -1,6 +1,8 @@
 //! Version negotiation for the protocol between clusters. Each side announces the oldest and newest version that it
 //! supports.
 
+use crate::machine::migrate::MIGRATED_VERSION;
+
 pub(super) const OLDEST: u32 = 1;
 pub(super) const NEWEST: u32 = 1;
 
@@ -31,6 +33,19 @@ pub(super) fn check((own, other): (&str, &str), (oldest, newest): (u32, u32)) ->
         newest,
         outdated: if newest < OLDEST { other } else { own }.to_owned(),
     })
+}
+
+/// A cluster is below the lowest cluster version that a link supports.
+#[derive(Debug, thiserror::Error)]
+#[error("cluster {0:?} is below cluster version {MIGRATED_VERSION}, which a link needs: upgrade that cluster")]
+pub(super) struct OutdatedCluster(String);
+
+/// Checks the feature level that another cluster has reported.
+pub(super) fn check_level(cluster: &str, level: u32) -> Result<(), OutdatedCluster> {
+    if level < MIGRATED_VERSION {
+        return Err(OutdatedCluster(cluster.to_owned()));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -10,7 +10,6 @@ use kafka_protocol::messages::{
     IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse, alter_configs_response,
     incremental_alter_configs_response,
 };
-use mainstem_protocol::feature::Feature;
 
 use crate::base::reason;
 use crate::error::{Result, status};
@@ -99,7 +98,6 @@ impl Request<'_> {
     pub fn config_context(&self) -> Context {
         Context {
             default_retention: self.kafka.options.retention,
-            feature_level: self.service.feature_level(),
         }
     }
 
@@ -241,10 +239,16 @@ impl Request<'_> {
         loop {
             let stream = self.topic(name).await?;
             let request = self.update_request(&stream, edit)?;
-            let Some(request) = request.filter(|_| !validate_only) else {
-                let manage = Permission::stream(v1::Action::Manage, self.namespace, &stream.spec.name);
-                return Ok(self.context.require(manage)?);
-            };
+            let manage = Permission::stream(v1::Action::Manage, self.namespace, &stream.spec.name);
+            self.context.require(manage)?;
+            let Some(request) = request else { return Ok(()) };
+            if validate_only {
+                let (spec, mask) = (
+                    request.spec.unwrap_or_default(),
+                    request.update_mask.unwrap_or_default(),
+                );
+                return Ok(self.service.streams.check_growth(&spec, &mask.paths).await?);
+            }
             match self.service.streams.update_stream(self.context, request).await {
                 Err(error) if error.reason == reason::REVISION_MISMATCH && retries.next().is_some() => {
                     self.service.catch_up().await?;
@@ -261,10 +265,6 @@ impl Request<'_> {
         let before = config.apply(stream.spec.clone())?;
         let mut after = edit(config, stream.spec.clone())?;
         if before.compact_after_us.is_none() && after.compact_after_us.is_some() {
-            if !Feature::KeyCompaction.is_active(self.service.feature_level()) {
-                let why = "cleanup.policy: compacting an existing topic needs cluster version 6";
-                return Err(bad_config(why.into()));
-            }
             after.compact_by_key = true;
         }
         let (mut spec, mut paths) = (stream.spec.clone(), Vec::new());

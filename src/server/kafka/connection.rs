@@ -9,7 +9,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kafka_protocol::messages::ApiKey;
-use mainstem_protocol::feature::Feature;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWrite, BufReader, BufWriter};
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::sync::{OnceCell, Semaphore, oneshot};
@@ -51,12 +50,6 @@ pub async fn serve(kafka: Arc<Kafka>, socket: Connection, peer: SocketAddr) {
 }
 
 async fn run(kafka: &Arc<Kafka>, socket: Connection, peer: SocketAddr) -> Result<()> {
-    if !kafka.service.supports(Feature::Kafka) {
-        return Err(Error::new(
-            Code::BrokerNotAvailable,
-            "Kafka clients need cluster version 5; see `mainstem cluster upgrade`",
-        ));
-    }
     let (mut socket, principal) = match &kafka.options.tls {
         Some(upgrade) => timeout(TLS_TIMEOUT, upgrade(socket, peer))
             .await?

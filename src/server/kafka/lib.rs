@@ -21,7 +21,6 @@ mod metadata;
 mod parser;
 mod partitions;
 mod produce;
-mod records;
 mod replication;
 mod request;
 mod topic_config;
@@ -34,6 +33,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use mainstem_core::{base, wire};
 use mainstem_protocol::model;
+use mainstem_records as records;
 use mainstem_service as service;
 use tokio::sync::watch;
 

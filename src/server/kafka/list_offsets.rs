@@ -50,7 +50,7 @@ impl Request<'_> {
     async fn offset_at(&self, (stream, shard): (&Arc<StreamView>, u32), time_ms: i64) -> Result<(i64, i64)> {
         let read = &self.service.read;
         match time_ms {
-            LATEST => Ok((offset_of(read.visible_tail(self.context, stream, shard).await?), -1)),
+            LATEST => Ok((offset_of(read.end_of_messages(self.context, stream, shard).await?), -1)),
             EARLIEST => Ok((offset_of(read.retained(self.context, stream, shard).await?.start), -1)),
             0.. => match tokio::time::timeout(SEARCH_TIMEOUT, self.search((stream, shard), time_ms)).await {
                 Ok(Err(error)) if error.code == Code::OffsetOutOfRange => {

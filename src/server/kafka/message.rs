@@ -23,6 +23,8 @@ const SUBJECT: &str = "Mainstem-Subject";
 const LONG_KEY: &str = "Mainstem-Kafka-Key";
 /// All headers of a record in Kafka's encoding, if a message cannot have them individually.
 const PACKED_HEADERS: &str = "Mainstem-Kafka-Headers";
+/// The item of [`FLAGS`] for an imported record whose timestamp is the append time of its former broker.
+const APPEND_TIME: &str = "t";
 /// A null value is stored as a delete marker.
 const TOMBSTONE: (&str, &[u8]) = (KV_OPERATION, b"DEL");
 
@@ -46,9 +48,11 @@ fn remove_last<T>(headers: &mut Vec<T>, matches: impl FnMut(&T) -> bool) -> Opti
 
 /// Returns the value of the header [`FLAGS`] for a record, and its `own` headers in packed form if a message cannot have them.
 fn describe_headers(record: &Record<'_>, own: &[Header<'_>], has_long_key: bool) -> (String, Option<Vec<u8>>) {
-    let empty_key = record.key.is_some_and(<[u8]>::is_empty).then(|| EMPTY_KEY.to_owned());
+    let empty_key = record.key.is_some_and(<[u8]>::is_empty).then_some(EMPTY_KEY);
+    let append_time = (record.timestamp_type == TimestampType::Append).then_some(APPEND_TIME);
+    let properties = Vec::from_iter(empty_key.into_iter().chain(append_time).map(str::to_owned));
     let nulls = own.iter().enumerate().filter(|(_, (_, value))| value.is_none());
-    let flags = Vec::from_iter(nulls.map(|(index, _)| index.to_string()).chain(empty_key.clone()));
+    let flags = Vec::from_iter(nulls.map(|(index, _)| index.to_string()).chain(properties.clone()));
     let added = usize::from(!flags.is_empty()) + usize::from(has_long_key) + usize::from(record.value.is_none());
     let has_valid_names = own
         .iter()
@@ -56,7 +60,7 @@ fn describe_headers(record: &Record<'_>, own: &[Header<'_>], has_long_key: bool)
     if has_valid_names && own.len() + added <= HEADERS_MAX {
         (flags.join(","), None)
     } else {
-        (empty_key.unwrap_or_default(), Some(encode_headers(own)))
+        (properties.join(","), Some(encode_headers(own)))
     }
 }
 
@@ -290,6 +294,8 @@ impl<'a> Mapping<'a> {
             for flag in flags.into_iter().flat_map(|flags| flags.split(',')) {
                 if flag == EMPTY_KEY {
                     record.key.get_or_insert(&[]);
+                } else if flag == APPEND_TIME {
+                    record.timestamp_type = TimestampType::Append;
                 } else if let Some((_, value)) =
                     flag.parse().ok().and_then(|index: usize| record.headers.get_mut(index))
                 {

@@ -11,7 +11,6 @@ use kafka_protocol::messages::alter_partition_reassignments_response::{
 };
 use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
 use kafka_protocol::messages::{AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse};
-use mainstem_protocol::feature::Feature;
 
 use crate::error::{Code, Error, Result, status};
 use crate::metadata::broker_id;
@@ -79,7 +78,7 @@ pub fn set_factor(service: &Service, spec: &mut StreamSpec, factor: i64) -> Resu
     }
     spec.kafka_config.remove(FACTOR);
     let factor = factor as u32;
-    if factor < REPLICAS_DEFAULT && Feature::KafkaConfig.is_active(service.feature_level()) {
+    if factor < REPLICAS_DEFAULT {
         service.streams.set_default_replicas(spec);
         if spec.replicas >= factor {
             spec.kafka_config.insert(FACTOR.to_owned(), factor.to_string());

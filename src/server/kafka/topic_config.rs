@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mainstem_protocol::feature::Feature;
 use mainstem_protocol::wire::topics::IMPORTED_ENDS;
 
 use crate::error::{Code, Error, Result};
@@ -139,7 +138,6 @@ pub const KAFKA_RETENTION: Duration = Duration::from_hours(7 * 24);
 #[derive(Clone, Copy)]
 pub struct Context {
     pub default_retention: Duration,
-    pub feature_level: u32,
 }
 
 /// The settings of a topic.
@@ -149,7 +147,6 @@ pub struct TopicConfig {
     declared: BTreeMap<&'static str, String>,
     default_retention_ms: String,
     default_min_replicas: String,
-    feature_level: u32,
 }
 
 impl TopicConfig {
@@ -165,7 +162,6 @@ impl TopicConfig {
             declared: BTreeMap::new(),
             default_retention_ms: default_retention.as_millis().to_string(),
             default_min_replicas: quorum(spec).to_string(),
-            feature_level: context.feature_level,
         }
     }
 
@@ -292,14 +288,10 @@ impl TopicConfig {
     /// Returns `spec` with these settings.
     pub fn apply(&self, spec: v1::StreamSpec) -> Result<v1::StreamSpec> {
         let mut spec = self.convert(spec)?;
-        if Feature::KafkaConfig.is_active(self.feature_level) {
-            spec.kafka_config.retain(|name, _| known(name).is_none());
-            let declared = self.declared.iter();
-            spec.kafka_config
-                .extend(declared.map(|(name, value)| ((*name).to_owned(), value.clone())));
-        } else if self.is(TIMESTAMP_TYPE, APPEND_TIME) {
-            return Err(self.unsupported(TIMESTAMP_TYPE, "CreateTime below cluster version 6"));
-        }
+        spec.kafka_config.retain(|name, _| known(name).is_none());
+        let declared = self.declared.iter();
+        spec.kafka_config
+            .extend(declared.map(|(name, value)| ((*name).to_owned(), value.clone())));
         spec::normalise(&spec).map_err(|error| bad_config(error.to_string()))
     }
 

@@ -107,7 +107,7 @@ impl Request<'_> {
             config.set(&setting.name, setting.value.as_deref())?;
         }
         let mut spec = config.apply(spec)?;
-        spec.compact_by_key = spec.compact_after_us.is_some() && self.service.streams.can_compact_by_key();
+        spec.compact_by_key = spec.compact_after_us.is_some();
         let configs = describe(&self.topic_config(&spec)).into_iter().map(|entry| {
             CreatableTopicConfigs::default()
                 .with_name(entry.name)
@@ -172,7 +172,7 @@ impl Request<'_> {
         let paths = vec!["shards".to_owned()];
         spec::apply_mask(&stream.spec, &wanted, &paths).map_err(|error| invalid(error.to_string()))?;
         let outcome = if validate_only {
-            self.service.streams.check_growth(&wanted).await
+            self.service.streams.check_growth(&wanted, &paths).await
         } else {
             let request = v1::UpdateStreamRequest {
                 spec: Some(wanted),

@@ -307,7 +307,7 @@ impl ClusterNode {
         if !self.has_token() {
             return None;
         }
-        let mac = Hmac::<Sha256>::new_from_slice(&self.token.bytes).ok()?;
+        let mac = Hmac::<Sha256>::new_from_slice(&crate::base::cluster_token::key(&self.token.bytes, true)).ok()?;
         let mac = mac
             .chain_update(b"mainstem console session ")
             .chain_update(&self.cluster_id);

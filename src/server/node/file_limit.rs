@@ -1,6 +1,8 @@
 //! Divides the limit on open files between the store and the listeners. A store that cannot open a file stops the node,
 //! so connections must never use all descriptors.
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
 use super::cluster::PEER_CONNECTIONS_MAX;
 use super::config::Config;
 use super::gateway;
@@ -66,21 +68,17 @@ fn fair_share(mut limits: Vec<usize>, mut budget: usize) -> usize {
 }
 
 /// Raises the soft limit on open files to the hard limit, and returns the limit in effect.
-// There is no safe wrapper in `std`.
-#[allow(unsafe_code)]
 fn raise_limit() -> usize {
-    let mut limit = libc::rlimit {
-        rlim_cur: 0,
-        rlim_max: 0,
-    };
-    // SAFETY: `limit` is a valid rlimit for the call to fill.
-    if unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } != 0 {
-        return usize::MAX;
-    }
-    let soft = std::mem::replace(&mut limit.rlim_cur, limit.rlim_max);
-    // SAFETY: `limit` is a valid rlimit.
-    let is_raised = unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) } == 0;
-    usize::try_from(if is_raised { limit.rlim_max } else { soft }).unwrap_or(usize::MAX)
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let raised = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    );
+    let limit = if raised.is_ok() { maximum } else { current };
+    limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]

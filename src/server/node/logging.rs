@@ -43,43 +43,23 @@ const LAYER_CRATES: [&str; 11] = [
 ];
 
 /// Rewrites a log filter directive for `mainstem::MODULE` to use the path at which the module is defined.
-fn with_current_path(directive: &str) -> String {
+fn with_crate_path(directive: &str) -> String {
     let Some(path) = directive.trim_start().strip_prefix("mainstem::") else {
         return directive.to_owned();
     };
-    let (module, rest) = path.split_at(path.find([':', '=', '[']).unwrap_or(path.len()));
+    let module = &path[..path.find([':', '=', '[']).unwrap_or(path.len())];
     match module {
         "base" | "machine" | "wire" => format!("mainstem_core::{path}"),
-        // Names from earlier releases.
-        "api" => format!("mainstem_frontend::grpc{rest}"),
-        "monitor" => format!("mainstem_frontend::http{rest}"),
         // A filter matches by prefix.
         _ if LAYER_CRATES.iter().any(|layer| layer.starts_with(module)) => format!("mainstem_{path}"),
         _ => directive.to_owned(),
     }
 }
 
-/// Applies a directive for the frontend to the NATS listener too, because `frontend::nats` is a released path.
-fn with_nats_listener(directive: String) -> String {
-    let Some(rest) = directive.trim_start().strip_prefix("mainstem_frontend") else {
-        return directive;
-    };
-    match rest.strip_prefix("::nats") {
-        Some(rest) => format!("mainstem_nats{rest}"),
-        None if rest.starts_with(':') => directive,
-        None => format!("{directive},mainstem_nats{rest}"),
-    }
-}
-
 /// Builds the filter directives, and silences openraft unless the filter names it. openraft warns about every call to
 /// an offline node, whereas this crate reports such a node once.
 fn directives(level: &str) -> String {
-    let level = level
-        .split(',')
-        .map(with_current_path)
-        .map(with_nats_listener)
-        .collect::<Vec<_>>()
-        .join(",");
+    let level = level.split(',').map(with_crate_path).collect::<Vec<_>>().join(",");
     if level.contains("openraft") {
         level
     } else if ["debug", "trace"].contains(&level.trim()) {
@@ -102,18 +82,13 @@ mod tests {
     }
 
     #[test]
-    fn released_module_paths_are_mapped() {
+    fn module_paths_are_mapped_to_crates() {
         assert_eq!(
-            directives("info,mainstem::machine::shard=debug,mainstem::api=trace"),
-            "info,mainstem_core::machine::shard=debug,mainstem_frontend::grpc=trace,openraft=off"
+            directives("info,mainstem::machine::shard=debug,mainstem::frontend=trace"),
+            "info,mainstem_core::machine::shard=debug,mainstem_frontend=trace,openraft=off"
         );
-        assert_eq!(
-            directives("mainstem::frontend=warn,mainstem::frontend::nats::jetstream=debug"),
-            "mainstem_frontend=warn,mainstem_nats=warn,mainstem_nats::jetstream=debug,openraft=off"
-        );
-        assert_eq!(with_current_path("mainstem::monitor"), "mainstem_frontend::http");
-        assert_eq!(with_current_path("mainstem::node::logging::tests"), module_path!());
-        assert_eq!(with_current_path("mainstem::apiary=debug"), "mainstem::apiary=debug");
+        assert_eq!(with_crate_path("mainstem::node::logging::tests"), module_path!());
+        assert_eq!(with_crate_path("mainstem::apiary=debug"), "mainstem::apiary=debug");
     }
 
     #[test]

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use mainstem_protocol::feature::Feature;
 use prost::Message as _;
 
 use super::run::Exit;
@@ -19,7 +18,7 @@ use crate::raft::{OfflineReplica, SoleVoter};
 use crate::storage::{ClusterHints, HintsError, OpenError, StorageError, Store, StoreOptions, last_time_us};
 use crate::wire::internal as pb;
 
-/// Recover only the catalog from a stopped node; from cluster version 6, use `mainstem cluster recover`
+/// Recover the catalog of a stopped node whose cluster has no quorum for its migration
 #[derive(Debug, Args)]
 pub struct RescueArgs {
     /// Data directory of a surviving node, which must be stopped
@@ -187,13 +186,10 @@ fn inspect(args: &RescueArgs) -> Result<(LogEnd, ClusterHints, String), RescueEr
 
 /// Checks that this process runs as the owner of the data. Opening a store creates files, which the node could not open
 /// if they belonged to another user.
-// There is no safe wrapper in `std`.
-#[allow(unsafe_code)]
 fn check_owner(dir: &Path) -> Result<(), RescueError> {
     // The node writes this file at every start, so its owner is the user that runs the node.
     let owner = std::fs::metadata(dir.join("IDENTITY")).map(|file| file.uid());
-    // SAFETY: `geteuid` has no arguments and cannot fail.
-    let user = unsafe { libc::geteuid() };
+    let user = rustix::process::geteuid().as_raw();
     match owner.ok().filter(|owner| *owner != user) {
         None => Ok(()),
         Some(owner) => Err(RescueError::WrongUser {
@@ -234,8 +230,8 @@ fn make_sole_voter(args: &RescueArgs, replica: ReplicaId) -> Result<(), RescueEr
     made
 }
 
-/// Builds the command that records the rescue in the catalog. Returns `None` at cluster version 1, whose nodes do not
-/// support it.
+/// Builds the command that records the rescue in the catalog. Returns `None` if the stored catalog is at cluster
+/// version 1, which has no such record.
 fn rescue_command(
     store: &Store,
     offline: &OfflineReplica,
@@ -260,7 +256,7 @@ fn rescue_command(
         })),
     };
     let op = Some(pb::group_command::Op::Meta(command));
-    Ok((Feature::RescueRecord.is_active(feature_level)).then_some(pb::GroupCommand { feature_level, op }))
+    Ok(crate::machine::migrate::records_rescue(feature_level).then_some(pb::GroupCommand { feature_level, op }))
 }
 
 fn open(dir: &Path) -> Result<std::sync::Arc<Store>, RescueError> {

@@ -279,6 +279,8 @@ impl RunningEngine {
             cluster_id: cluster.cluster_id.clone(),
             replica: cluster.meta_replica,
             founder: cluster.founder,
+            wait_reason: context.wait_reason.clone(),
+            stop: context.stop.clone(),
         });
         let control = Control::new(
             view.clone(),
@@ -307,9 +309,8 @@ impl RunningEngine {
         let founds = cluster.as_ref().is_none_or(|cluster| cluster.founder) && groups.owner(GroupId::META).is_none();
         let closes = mode_change == ModeChange::Close;
         let key_file = access::first_key_file(config, founds || closes).map_err(LayerError::GeneratedKey)?;
-        control
-            .start_with_admin_key(meta_start, key_file.as_deref(), &work)
-            .await?;
+        let start = control.start_with_admin_key(meta_start, key_file.as_deref(), &work);
+        super::waiting::reject_nats_during(context, start).await?;
         if closes && let Some(path) = &key_file {
             access::close(&read_admin_key(path)?, &control).await?;
         }
@@ -555,6 +556,14 @@ impl StatusSource for RunningEngine {
     fn unready(&self) -> Option<String> {
         if let Some(conflict) = self.control.mode_conflict() {
             return Some(conflict.to_string());
+        }
+        if self.view.awaits_migration() {
+            return Some(
+                self.context
+                    .wait_reason
+                    .get()
+                    .unwrap_or_else(|| "starting: the cluster has not been migrated yet".into()),
+            );
         }
         let knows_nothing = self.peers.is_some() && self.view.cluster().is_none();
         knows_nothing.then(|| "starting: this node has not received its cluster's catalog yet".into())

@@ -3,7 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use mainstem_protocol::text;
+
 use super::config::{Config, Discovery};
+use crate::base::cluster_token;
 use crate::control::membership::TokenOrigin;
 use crate::storage::Secret;
 
@@ -28,7 +31,7 @@ pub enum TokenError {
 /// The secret with which the nodes of a cluster authenticate each other.
 #[derive(Clone)]
 pub(super) struct Token {
-    /// Empty if the node has no token.
+    /// The contents of the file, from which [`cluster_token::key`] derives the key. Empty if the node has no token.
     pub bytes: Vec<u8>,
     pub origin: TokenOrigin,
 }
@@ -43,7 +46,7 @@ impl Token {
         path.exists().then_some((path, TokenOrigin::Generated))
     }
 
-    /// Reads the token from its file, and trims surrounding whitespace.
+    /// Reads the token from its file.
     pub fn load(config: &Config) -> Result<Self, TokenError> {
         let Some((path, origin)) = Self::file(config) else {
             return Ok(Self {
@@ -51,17 +54,22 @@ impl Token {
                 origin: TokenOrigin::Configured,
             });
         };
-        let bytes = match std::fs::read(&path) {
-            Ok(bytes) => bytes.trim_ascii().to_vec(),
+        let bytes = match text::read_bytes(&path) {
+            Ok(bytes) => bytes,
             Err(error) => return Err(TokenError::Unreadable { path, error }),
         };
         let min = match config.cluster.discovery {
             Discovery::Off => BYTES_MIN,
             Discovery::Mdns => DISCOVERY_BYTES_MIN,
         };
-        if bytes.len() < min {
-            let bytes = bytes.len();
-            return Err(TokenError::TooShort { path, bytes, min });
+        let is_blank = cluster_token::key(&bytes, true).is_empty();
+        let length = if is_blank { 0 } else { bytes.trim_ascii().len() };
+        if length < min {
+            return Err(TokenError::TooShort {
+                path,
+                bytes: length,
+                min,
+            });
         }
         Ok(Self { bytes, origin })
     }

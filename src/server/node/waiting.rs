@@ -1,5 +1,6 @@
-//! Tells clients and supervisors why a node is waiting to join its cluster. During an ordinary start, connections queue
-//! until the node serves them. A wait for other nodes has no upper bound, so clients are rejected instead.
+//! Tells clients and supervisors why a node is waiting to join its cluster, or for its migration. During an ordinary
+//! start, connections queue until the node serves them. A wait for other nodes has no upper bound, so clients are
+//! rejected instead.
 
 use std::time::Duration;
 

@@ -5,10 +5,10 @@
 //! commands use only in-memory state and can therefore accompany a publish.
 
 use bytes::Bytes;
-use mainstem_protocol::feature::Feature;
 use prost::Message as _;
 
 use crate::machine::GroupMachine;
+use crate::machine::migrate::BUNDLE_LEVEL;
 use crate::model::ShardId;
 use crate::model::batch::BatchHeader;
 use crate::model::limits::ENTRY_WORK_MAX;
@@ -75,13 +75,13 @@ pub struct Footprint {
 }
 
 impl Footprint {
-    /// Describes a publish with the given estimated work. Returns `None` if the feature level has no bundles.
-    pub fn of_publish(feature_level: u32, shard: ShardId, work: u64) -> Option<Self> {
-        (Feature::Bundles.is_active(feature_level)).then_some(Self {
+    /// Describes a publish with the given estimated work.
+    pub fn of_publish(shard: ShardId, work: u64) -> Self {
+        Self {
             shard,
             work,
             sharing: Sharing::Exclusive,
-        })
+        }
     }
 
     /// Lets the shard's consumer commands accompany this publish, if the stream's retention policy permits that.
@@ -113,7 +113,7 @@ impl Footprint {
             Some(_) | None => return None,
         };
         let shard = ShardId::new(shard);
-        (Feature::Bundles.is_active(command.feature_level)).then_some(Self { shard, work, sharing })
+        Some(Self { shard, work, sharing })
     }
 }
 
@@ -156,7 +156,7 @@ impl<T> PackedEntry<T> {
             return (only.clone(), self.replies);
         }
         let bundle = pb::GroupCommand {
-            feature_level: Feature::Bundles.version(),
+            feature_level: BUNDLE_LEVEL,
             op: Some(Op::Bundle(pb::Bundle {
                 commands: self.commands,
             })),
@@ -192,7 +192,7 @@ pub(crate) fn pack<T>(entries: &mut Vec<PackedEntry<T>>, command: Bytes, footpri
 /// Decodes the commands of a log entry. Their batches remain slices of `payload`, which payload files rely on.
 pub(crate) fn unpack(payload: Bytes) -> Result<Vec<pb::GroupCommand>, prost::DecodeError> {
     let command = pb::GroupCommand::decode(payload)?;
-    if command.feature_level == Feature::Bundles.version()
+    if command.feature_level == BUNDLE_LEVEL
         && let Some(Op::Bundle(bundle)) = &command.op
     {
         return bundle.commands.iter().cloned().map(pb::GroupCommand::decode).collect();
@@ -208,8 +208,7 @@ mod tests {
     fn layout(shards: &[u64], bytes: usize, work: u64) -> Vec<Vec<usize>> {
         let mut entries = Vec::new();
         for (at, shard) in shards.iter().enumerate() {
-            let level = if *shard == 0 { 1 } else { Feature::Bundles.version() };
-            let footprint = Footprint::of_publish(level, ShardId::new(*shard), work);
+            let footprint = (*shard != 0).then(|| Footprint::of_publish(ShardId::new(*shard), work));
             pack(&mut entries, vec![0; bytes].into(), footprint, at);
         }
         entries.into_iter().map(|entry| entry.replies).collect()
@@ -249,8 +248,7 @@ mod tests {
             }
             entries.into_iter().map(|entry| entry.replies).collect()
         };
-        assert_eq!(packed(Feature::Bundles.version()), [vec![0, 2], vec![1, 3], vec![4]]);
-        assert_eq!(packed(Feature::Bundles.version() - 1).len(), 5);
+        assert_eq!(packed(BUNDLE_LEVEL), [vec![0, 2], vec![1, 3], vec![4]]);
     }
 
     #[test]

@@ -49,7 +49,7 @@ openraft::declare_raft_types!(
         R = Vec<Applied>,
         NodeId = u64,
         Node = EmptyNode,
-        AsyncRuntime = openraft_rt_tokio::TokioRuntime,
+        AsyncRuntime = openraft::impls::TokioRuntime,
 );
 
 /// An instant on openraft's clock.
@@ -57,6 +57,6 @@ pub type RaftInstant = openraft::alias::InstantOf<Mainstem>;
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
 pub type LogId = openraft::LogId<LeaderId>;
 pub type Vote = openraft::impls::Vote<LeaderId>;
-pub type Entry = openraft::Entry<LeaderId, EntryPayload<Proposal, u64, EmptyNode>>;
+pub type Entry = openraft::Entry<LeaderId, EntryPayload<Proposal, Membership>>;
 pub type Membership = openraft::Membership<u64, EmptyNode>;
-pub type StoredMembership = openraft::StoredMembership<LeaderId, u64, EmptyNode>;
+pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;

@@ -4,8 +4,6 @@
 //! A client computes a token as `((epoch - 1) << 22) + revision`. The epoch is 1 until one of those events occurs, so
 //! until then the token equals that of a client that ignores the epoch.
 
-use mainstem_protocol::feature::Feature;
-
 use crate::broker::publish::buckets::is_bucket;
 use crate::control::view::StreamView;
 use crate::model::StreamId;
@@ -13,14 +11,6 @@ use crate::wire::fencing;
 
 /// The start of 2025. Tokens fit in 63 bits for 69 years from then.
 const TIME_ORIGIN_MS: u64 = 1_735_689_600_000;
-
-/// Marks a new ID as that of a restored stream.
-pub(crate) fn mark_restored(id: StreamId, feature_level: u32) -> StreamId {
-    if !Feature::FencingEpoch.is_active(feature_level) {
-        return id;
-    }
-    fencing::mark(id)
-}
 
 /// Returns whether an ID is that of a restored stream or of a recreated bucket.
 pub(crate) fn is_restored(id: StreamId) -> bool {

@@ -63,10 +63,6 @@ impl Service {
         self.broker.view().cluster().unwrap_or_default()
     }
 
-    pub fn feature_level(&self) -> u32 {
-        self.broker.view().feature_level()
-    }
-
     pub fn nodes(&self) -> Vec<v1::ServerNode> {
         self.topology.nodes()
     }

@@ -190,6 +190,7 @@ impl Service {
         let directory = Arc::new(ConsumerDirectory {
             broker: broker.clone(),
             resolver: resolver.clone(),
+            copies: Default::default(),
         });
         let streams = Arc::new(StreamHandler {
             directory: directory.clone(),
@@ -279,7 +280,8 @@ impl Service {
                 admission: admission.clone(),
             }),
             recovery: Arc::new(RecoveryHandler {
-                control: control.clone(),
+                operations: operations.clone(),
+                tier: tier.clone(),
                 admission: admission.clone(),
             }),
             backups: Arc::new(BackupHandler {

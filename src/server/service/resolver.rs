@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstem_protocol::feature::Feature;
+use mainstem_protocol::wire::successor::is_unfinished;
 use tokio_util::sync::CancellationToken;
 
 use super::{Input, ServiceError};
@@ -34,6 +35,8 @@ pub(super) const STALE_VIEW_REASONS: [Reason; 5] = [
 
 /// Time that a publish waits for a planned region failover to finish before it is rejected.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time that a publish waits for a successor to become live before it is rejected.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that an admin request waits for shards to learn that another cluster writes their stream.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -92,6 +95,18 @@ pub(super) fn check_not_restoring(stream: &StreamView) -> Result<(), ServiceErro
     Err(ServiceError::new(reason::STREAM_RESTORING, message))
 }
 
+/// Rejects publishes to an unfinished successor, because they would precede some of its copies.
+pub(super) fn check_live(stream: &StreamView) -> Result<(), ServiceError> {
+    if !is_unfinished(&stream.spec) {
+        return Ok(());
+    }
+    let message = format!(
+        "stream {:?} is an unfinished successor; try again, or repeat `mainstem stream successor` if it was interrupted",
+        stream.spec.name
+    );
+    Err(ServiceError::new(reason::STREAM_CREATING, message))
+}
+
 /// Looks up streams, and checks that this cluster may serve them.
 pub(super) struct StreamResolver {
     pub broker: Arc<Broker>,
@@ -112,10 +127,18 @@ impl StreamResolver {
         found.map_err(|error| self.with_cluster_hint(error, namespace_or_default(namespace), name))
     }
 
-    /// Like [`stream`](Self::stream), but finds the stream that accepts `subject`.
+    /// Like [`stream`](Self::stream), but finds the stream that accepts `subject`. Waits briefly for a successor that
+    /// has just taken over the subject to become live.
     pub async fn stream_by_subject(&self, namespace: &str, subject: &str) -> Result<Arc<StreamView>, ServiceError> {
         match self.broker.stream_by_subject(namespace, subject) {
             Ok(stream) if stream.is_restoring() => self.control.catch_up().await?,
+            Ok(stream) if is_unfinished(&stream.spec) => {
+                let is_decided = |now: &StreamView| !is_unfinished(&now.spec) || !now.subjects.matches(subject);
+                self.broker
+                    .view()
+                    .stream_when(stream.id, SUCCESSOR_TIMEOUT, is_decided)
+                    .await;
+            }
             Err(StreamError::NoStreamForSubject { .. }) => self.control.catch_up().await?,
             found => return Ok(found?),
         }

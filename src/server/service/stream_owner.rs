@@ -50,14 +50,6 @@ impl Service {
         found.filter(|stream| stream.shared).collect()
     }
 
-    /// Returns the subject filters that a stream's cluster has listed for it.
-    pub fn remote_subjects(&self, namespace: &str, stream: &RemoteStream) -> Vec<String> {
-        let directory = self.broker.view().directory();
-        let found = directory.by_name(namespace_or_default(namespace), &stream.name);
-        let listed = found.iter().find(|listed| listed.cluster == stream.cluster);
-        listed.map(|listed| listed.entry.subjects.clone()).unwrap_or_default()
-    }
-
     fn writer_of_copy(&self, local: &StreamView) -> Option<RemoteStream> {
         let cluster: Arc<str> = match local.written_elsewhere() {
             Some(copy) if matches!(copy.role(), CopyRole::Mirror | CopyRole::Fenced) => copy.cluster.as_str().into(),

@@ -152,11 +152,12 @@ pub fn held_and_free(dir: &Path) -> std::io::Result<(u64, u64)> {
 }
 
 /// Free and total bytes of the file system that holds `dir`.
+// rustix bypasses libc, where the fault-injection library limits the free space.
 #[allow(unsafe_code)]
 fn file_system_space(dir: &Path) -> std::io::Result<(u64, u64)> {
     let path = CString::new(dir.as_os_str().as_bytes())?;
     let mut stat = std::mem::MaybeUninit::<libc::statvfs>::zeroed();
-    // SAFETY: `path` is NUL-terminated and `stat` is a valid buffer. None of our dependencies has a safe binding.
+    // SAFETY: `path` is NUL-terminated and `stat` is a valid buffer.
     let stat = unsafe {
         if libc::statvfs(path.as_ptr(), stat.as_mut_ptr()) != 0 {
             return Err(std::io::Error::last_os_error());

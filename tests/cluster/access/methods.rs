@@ -131,8 +131,8 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
         "SetAccessMode" | "GetAccessReport" | "CreateUser" | "GetUser" | "ListUsers" | "UpdateUser" | "DeleteUser"
         | "CreateRole" | "ListRoles" | "UpdateRole" | "DeleteRole" | "SetNamespaceQuota" => ("", Vec::new()),
         "GetCluster" | "ListNodes" | "WatchEvents" | "Plan" | "ListRemotes" | "GetUpgrade" => ("operate", Vec::new()),
-        "StepDown" | "MoveReplica" | "DrainNode" | "UndrainNode" | "RemoveNode" | "UpdateSettings" | "SetRemote"
-        | "RemoveRemote" | "UpdateUpgrade" => ("operate", Vec::new()),
+        "StepDown" | "MoveReplica" | "DrainNode" | "UndrainNode" | "RemoveNode" | "SetRemote" | "RemoveRemote"
+        | "UpdateUpgrade" => ("operate", Vec::new()),
         "VerifyData" | "GetTier" | "VerifyTier" => ("operate", Vec::new()),
         "ListClients" | "DisconnectClient" => ("", Vec::new()),
         "AcceptLoss" | "SetTier" => ("", Vec::new()),
@@ -219,7 +219,11 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
         }
         "CreateConsumer" => (
             "consume manage",
-            v1::CreateConsumerRequest { spec: Some(worker()) }.encode_to_vec(),
+            v1::CreateConsumerRequest {
+                spec: Some(worker()),
+                ensure: false,
+            }
+            .encode_to_vec(),
         ),
         "GetConsumer" => (
             "consume observe manage operate",

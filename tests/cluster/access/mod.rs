@@ -68,7 +68,10 @@ fn consumer_spec(stream: &str, name: &str, filters: &[&str]) -> v1::ConsumerSpec
 }
 
 async fn create_consumer(api: &Api, spec: v1::ConsumerSpec) -> Result<(), Failure> {
-    let request = v1::CreateConsumerRequest { spec: Some(spec) };
+    let request = v1::CreateConsumerRequest {
+        spec: Some(spec),
+        ensure: false,
+    };
     api.consumers().create_consumer(request).await?;
     Ok(())
 }

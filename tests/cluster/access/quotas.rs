@@ -69,7 +69,7 @@ async fn quotas_limit_sessions_and_rates_of_one_user() {
     assert!(started.elapsed() >= THROTTLED);
     assert!(
         cluster[0]
-            .metric("quota_throttle_delays_total{quota=\"read_rate\"}")
+            .metric("mainstem_quota_throttle_delays_total{quota=\"read_rate\"}")
             .await
             > 0.0
     );

@@ -15,7 +15,9 @@ const GRANTS: [&str; 2] = ["publish,read,consume orders", "observe */*"];
 
 async fn open_sessions(node: &Node) -> f64 {
     let page = node.monitor("/metrics").await;
-    let gauges = page.lines().filter(|line| line.starts_with("api_open_sessions"));
+    let gauges = page
+        .lines()
+        .filter(|line| line.starts_with("mainstem_api_open_sessions"));
     gauges
         .map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap())
         .sum()
@@ -61,7 +63,7 @@ async fn open_all(node: &Node, api: &Api) -> Vec<BoxFuture<'static, Failure>> {
     let poll = tokio::spawn(async move { failure(deliveries.pull(poll).await) });
     until("the long polls are waiting", async || {
         let page = node.monitor("/metrics").await;
-        let is_open = |method: &str| page.contains(&format!("api_open_requests{{method=\"{method}\"}} 1"));
+        let is_open = |method: &str| page.contains(&format!("mainstem_api_open_requests{{method=\"{method}\"}} 1"));
         is_open("ReadService/Fetch") && is_open("DeliveryService/Pull")
     })
     .await;
@@ -166,7 +168,7 @@ async fn sessions_of_a_client_that_does_not_read_release_their_resources() {
     let mut read = node.api().await.with_key(&key).read(open).await.unwrap();
     let consume = consume_session(&node.api().await.with_key(&key), "orders", "worker").await;
     let mut consume = consume.unwrap();
-    let read_memory = async || node.metric("base_budget_used_bytes{budget=\"read\"}").await;
+    let read_memory = async || node.metric("mainstem_base_budget_used_bytes{budget=\"read\"}").await;
     until("frames wait for the clients", async || read_memory().await > 2e6).await;
 
     admin

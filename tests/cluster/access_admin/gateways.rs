@@ -186,25 +186,22 @@ async fn clients_cannot_claim_the_authority_of_a_link() {
     let internal = GatewayClient::new(eu_admin.channel().await).list_names(request).await;
     assert_eq!(internal.unwrap_err().code(), tonic::Code::Unimplemented);
 
-    // A node of an earlier release sends one value, and passes its client's key through.
-    let earlier = Caller {
+    // A key gives a caller on the gateway listener no identity.
+    let unnamed = Caller {
         address: linked.us.gateway.clone(),
         ..us_admin.with_metadata(&[(PASSED_ON, "eu")])
     };
-    assert_eq!(earlier.who_am_i().await.unwrap(), "eu/anonymous");
-    let mut gateway = GatewayClient::new(earlier.channel().await);
-    let listed = gateway
-        .list_names(earlier.request(pb::ListNamesRequest::default()))
-        .await;
-    let names: Vec<_> = listed
-        .unwrap()
-        .into_inner()
-        .names
-        .into_iter()
-        .map(|name| name.name)
-        .collect();
-    assert_eq!(names, ["orders"], "the audit stream is not listed");
-    let as_user = earlier.with_metadata(&[(PASSED_ON, "user billing open")]);
+    assert_eq!(reason(unnamed.who_am_i().await), "REMOTE_DENIED");
+    let as_user = unnamed.with_metadata(&[(PASSED_ON, "user billing open")]);
+    assert_eq!(as_user.who_am_i().await.unwrap(), "eu/billing");
+    let mut gateway = GatewayClient::new(unnamed.channel().await);
+    let request = unnamed
+        .with_metadata(&[(PASSED_ON, "link")])
+        .request(pb::ListNamesRequest {
+            known: Some(pb::KnownListing::default()),
+        });
+    let listed = format!("{:?}", gateway.list_names(request).await.unwrap().into_inner());
+    assert!(listed.contains("orders") && !listed.contains("audit"), "{listed}");
     let listed = gateway
         .list_names(as_user.request(pb::ListNamesRequest::default()))
         .await;
@@ -249,28 +246,32 @@ async fn mirrors_use_the_link_and_redirected_clients_need_a_remote_grant() {
     assert_eq!(billing.run("sub orders --raw"), "first\nredirected\nlocal\nlast\n");
 }
 
-/// A cluster of a release without users. It records the metadata of the requests that are forwarded to it.
+/// A cluster that reports a cluster version, and records the metadata of the requests that are forwarded to it.
 #[derive(Clone, Default)]
-struct EarlierRelease(Arc<Mutex<Vec<MetadataMap>>>);
+struct FakeCluster {
+    version: Arc<Mutex<u32>>,
+    received: Arc<Mutex<Vec<MetadataMap>>>,
+}
 
 #[tonic::async_trait]
-impl ServerService for EarlierRelease {
+impl ServerService for FakeCluster {
     async fn get_server_info(
         &self,
         request: Request<v1::GetServerInfoRequest>,
     ) -> Result<Response<v1::GetServerInfoResponse>, Status> {
-        self.0.lock().push(request.metadata().clone());
+        self.received.lock().push(request.metadata().clone());
         Ok(Response::new(v1::GetServerInfoResponse::default()))
     }
 }
 
-impl Gateway for EarlierRelease {
+impl Gateway for FakeCluster {
     async fn hello(&self, _: Request<pb::GatewayHello>) -> Result<Response<pb::GatewayWelcome>, Status> {
         Ok(Response::new(pb::GatewayWelcome {
             cluster_id: "1".repeat(32),
             cluster_name: "us".into(),
             version: 1,
             oldest_version: 1,
+            feature_level: *self.version.lock(),
             ..pb::GatewayWelcome::default()
         }))
     }
@@ -306,9 +307,9 @@ impl Gateway for EarlierRelease {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn closed_cluster_forwards_only_administrators_to_an_earlier_release() {
+async fn link_waits_for_the_upgrade_of_an_old_cluster_and_forwards_no_key() {
     let (us, listener) = (
-        EarlierRelease::default(),
+        FakeCluster::default(),
         tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(),
     );
     let address = listener.local_addr().unwrap();
@@ -316,8 +317,14 @@ async fn closed_cluster_forwards_only_administrators_to_an_earlier_release() {
         .add_service(GatewayServer::new(us.clone()))
         .add_service(ServerServiceServer::new(us.clone()));
     tokio::spawn(server.serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener)));
+    *us.version.lock() = 5;
     let eu = Region::start("eu", &[]).await;
     eu.says(&format!("gateway add us --url {address}"));
+    until("the link is refused", async || {
+        eu.link("us").1.contains("is below cluster version 6")
+    })
+    .await;
+    *us.version.lock() = 6;
     until("the link is up", async || eu.link("us").0 == "up").await;
     let admin = Caller::anonymous(&eu.node).create_user("anna --role admin");
     let billing = admin.create_user("billing");
@@ -328,11 +335,8 @@ async fn closed_cluster_forwards_only_administrators_to_an_earlier_release() {
 
     call(&billing).await.unwrap();
     set_mode(&admin, "close");
-    let refused = Failure::from(call(&billing).await.unwrap_err());
-    assert_eq!(refused.reason, "PERMISSION_DENIED");
-    assert!(refused.message.contains("upgrade cluster \"us\""), "{refused:?}");
     call(&admin).await.unwrap();
-    let received = us.0.lock();
+    let received = us.received.lock();
     assert_eq!(received.len(), 2);
     for metadata in received.iter() {
         assert_eq!(metadata.get(PASSED_ON).unwrap(), "eu");

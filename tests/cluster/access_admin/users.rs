@@ -38,6 +38,7 @@ async fn change_is_in_force_on_every_node_that_confirmed_it() {
         let request = admin.request(v1::ListUsersRequest {
             page_size: 2,
             page_token,
+            local_grants_only: false,
         });
         let page = access.list_users(request).await.unwrap().into_inner();
         for credential in page.users.iter().flat_map(|user| &user.credentials) {

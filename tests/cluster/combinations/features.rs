@@ -64,7 +64,7 @@ async fn offload(w: &mut Workload) {
     w.publish().await;
     // A stream that deletes on ack, or whose messages expire, may have nothing to offload.
     if matches!(w.case.kind, Kind::Limits | Kind::Bucket) {
-        let client = mainstem::client::current::Client::from(w.deployment.home.admin.clone());
+        let client = w.deployment.home.admin.clone();
         eventually(async || {
             let shards = client.get_stream(stream).await?.shards;
             ensure!(

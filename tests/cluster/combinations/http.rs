@@ -31,19 +31,16 @@ fn url(path: &str, cluster: Option<&str>, parameters: &[(&str, String)]) -> Stri
 
 /// Keeps the retry class, so that the workload can check it.
 fn parse_error(error: &Value) -> ClientError {
-    ClientError {
-        reason: error["reason"].as_str().unwrap().to_owned(),
-        message: error["message"].as_str().unwrap().to_owned(),
-        retry: match error["retry"].as_str() {
-            Some("did_not_happen") => RetryClass::DidNotHappen,
-            Some("may_have_happened") => RetryClass::MayHaveHappened,
-            Some("cannot_work") => RetryClass::CannotWork,
-            _ => panic!("the error has no retry class: {error}"),
-        },
-        leader: None,
-        actual: None,
-        code: tonic::Code::Unknown,
-    }
+    let mut parsed = ClientError::from(tonic::Status::unknown(""));
+    parsed.reason = error["reason"].as_str().unwrap().to_owned();
+    parsed.message = error["message"].as_str().unwrap().to_owned();
+    parsed.retry = match error["retry"].as_str() {
+        Some("did_not_happen") => RetryClass::DidNotHappen,
+        Some("may_have_happened") => RetryClass::MayHaveHappened,
+        Some("cannot_work") => RetryClass::CannotWork,
+        _ => panic!("the error has no retry class: {error}"),
+    };
+    parsed
 }
 
 fn parse_message(message: &Value) -> StoredMessage {

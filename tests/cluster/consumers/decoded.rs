@@ -39,8 +39,10 @@ async fn failure<T>(responses: &mut Streaming<T>) -> Failure {
 }
 
 async fn tail(node: &Node, edit: impl FnOnce(&mut v1::TailRequest)) -> Streaming<v1::TailResponse> {
-    let mut request = v1::TailRequest::default();
-    request.stream = "jobs".into();
+    let mut request = v1::TailRequest {
+        stream: "jobs".into(),
+        ..Default::default()
+    };
     edit(&mut request);
     stub(node).await.tail(request).await.unwrap().into_inner()
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use mainstem::client::proto::{AckKind, AckPolicy, ConsumerSharing, ConsumerSpec};
-use mainstem::client::{Client, Consumer, Delivered, Message, current};
+use mainstem::client::proto::{Ack, AckKind, AckPolicy, ConsumerSharing, ConsumerSpec};
+use mainstem::client::{Client, Consumer, Delivered, Message};
 
 use super::{client_of, number, publish, spec, stream};
 use crate::harness::{Node, Options, until};
@@ -181,18 +181,17 @@ async fn confirmed_ack_discards_an_early_redelivery() {
     let (_node, client) = node_with_stream().await;
     client.create_consumer("jobs", long_ack_wait("c")).await.unwrap();
     let mut consumer = client.consumer("jobs", "c").prefetch(4).open().await.unwrap();
-    let operator = current::Client::from(client.clone());
-    let described = operator.get_consumer("jobs", "c").await.unwrap();
+    let described = client.get_consumer("jobs", "c").await.unwrap();
     for n in 0..50 {
         publish(&client, n..n + 1).await;
         let message = take(&mut consumer).await;
         assert_eq!((number(&message.payload), message.attempt()), (n, 1));
-        let nak = current::proto::Ack {
+        let nak = Ack {
             sequence: message.sequence,
             kind: AckKind::Return.into(),
             ..Default::default()
         };
-        operator.settle_pending(&described, nak).await.unwrap();
+        client.settle_pending(&described, nak).await.unwrap();
         // Vary the delay, so that the second copy is sometimes prefetched and sometimes still in flight.
         tokio::time::sleep(Duration::from_millis(n % 10)).await;
         message.ack_confirmed().await.unwrap();
@@ -226,10 +225,10 @@ async fn singly_published_backlog_without_acks_takes_few_entries() {
 #[tokio::test(flavor = "multi_thread")]
 async fn exclusive_consumer_retries_a_message_before_later_ones() {
     let node = Node::start(Options::plain()).await;
-    let client = current::Client::connect(&node.client_addr()).await.unwrap();
+    let client = Client::connect(&node.client_addr()).await.unwrap();
     node.cli_output("stream create jobs --shards 2");
     node.cli_output("consumer create jobs c --sharing exclusive --backoff 50ms --max-deliver 3");
-    publish(&client.clone().into(), 0..60).await;
+    publish(&client, 0..60).await;
     let mut consumer = client.consumer("jobs", "c").prefetch(16).open().await.unwrap();
     let calls = parking_lot::Mutex::new(Vec::new());
     // Every fifth message fails once, and every seventh becomes a dead letter.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstem::client::current::{Client, Message};
+use mainstem::client::{Client, Message};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 

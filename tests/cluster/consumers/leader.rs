@@ -24,7 +24,11 @@ async fn consume_from_follower(options: Options, is_leader_reachable: bool) {
     }
     let serving = if is_leader_reachable { leader } else { follower };
     for node in 0..3 {
-        let sessions = async || cluster[node].metric("api_open_sessions{kind=\"consume\"}").await;
+        let sessions = async || {
+            cluster[node]
+                .metric("mainstem_api_open_sessions{kind=\"consume\"}")
+                .await
+        };
         until("only one node has a session", async || {
             sessions().await == f64::from(node == serving)
         })

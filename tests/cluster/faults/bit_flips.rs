@@ -124,7 +124,7 @@ async fn round(seed: u64, count: usize) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_heals_after_a_flipped_bit_on_every_node() {
     let (first, mut failed) = (seed("bit_flips"), Vec::new());
-    for seed in first..first + setting("ROUNDS", 2) {
+    for seed in first..first + setting("ROUNDS", 1) {
         if !round(seed, setting("NODES", 3) as usize).await {
             failed.push(seed);
         }

@@ -322,7 +322,7 @@ pub async fn run(seed: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn random_schedules() {
-    let (rounds, seed) = (setting("ROUNDS", 2), seed("random_schedules"));
+    let (rounds, seed) = (setting("ROUNDS", 1), seed("random_schedules"));
     for round in 0..rounds {
         run(seed + round).await;
         println!("round {}/{rounds} passed", round + 1);

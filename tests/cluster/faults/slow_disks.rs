@@ -169,7 +169,7 @@ async fn hung_payload_file_of_the_leader_does_not_stop_acks() {
     let payloads: Vec<Vec<u8>> = (0..20).map(|_| random_bytes(PAYLOAD_BYTES)).collect();
     for (n, payload) in payloads.iter().enumerate() {
         if n == 10 {
-            let written = cluster[leader].metric("storage_state_write_bytes_total").await;
+            let written = cluster[leader].metric("mainstem_storage_state_write_bytes_total").await;
             assert!(written < (10 * PAYLOAD_BYTES) as f64, "every batch was written twice");
             cluster[leader].faults("sync-delay-us 600000000 /payload/");
         }

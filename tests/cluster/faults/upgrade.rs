@@ -1,15 +1,12 @@
-//! Rolling upgrade from a released version under load, including a hold and rollbacks. `make test-upgrade` builds the
+//! Rolling upgrade from the latest release under load, including a hold and rollbacks. `make test-upgrade` builds the
 //! released binary and runs these tests.
 
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
 
 use mainstem::client::{Client, ClientConfig};
 use mainstem::machine::CLUSTER_VERSION;
-use mainstem::protocol::feature::Feature;
-use mainstem::wire::VERSION_2;
 
 use super::kafka::{self, KafkaLoad};
 use super::random::{name_of, streams};
@@ -28,9 +25,7 @@ fn released() -> PathBuf {
 
 /// Returns the cluster version of a node that runs the released binary.
 async fn released_version(node: &Node) -> u32 {
-    let info = node.api().await.info().await.unwrap();
-    let has_version_2 = info.features.iter().any(|feature| feature == VERSION_2);
-    info.cluster_version.max(if has_version_2 { 2 } else { 1 })
+    node.api().await.info().await.unwrap().cluster_version
 }
 
 /// Runs a CLI command that must succeed, and returns its stdout.
@@ -91,25 +86,13 @@ async fn lead_catalog(cluster: &Cluster, i: usize) {
     .await;
 }
 
-/// Checks that the catalog works while node `old`, which runs the released binary, leads it. Commands of a later
-/// cluster version must be refused.
+/// Checks that the catalog works while node `old`, which runs the released binary, leads it, and that the
+/// upgrade cannot be finished.
 async fn administer_under_old_leader(cluster: &Cluster, old: usize, name: &str) {
     lead_catalog(cluster, old).await;
     let upgraded = &cluster[(old + 1) % 3];
     let version = released_version(&cluster[old]).await;
-    if version >= 3 {
-        ok(&upgraded.client_addr(), &format!("user create {name}"));
-    } else {
-        let refused = upgraded.cli_output("user create anna");
-        assert!(
-            refused.contains("mainstem cluster upgrade") && !refused.contains("mst_"),
-            "{refused}"
-        );
-    }
-    if version < 4 {
-        let refused = upgraded.cli_output("cluster set default-replicas=3");
-        assert!(refused.contains("version 4"), "{refused}");
-    }
+    ok(&upgraded.client_addr(), &format!("user create {name}"));
     if version < CLUSTER_VERSION {
         let refused = upgraded.cli_output("cluster upgrade --finish");
         assert!(
@@ -167,21 +150,15 @@ async fn cluster_is_upgraded_node_by_node() {
     let more = async || history.wait_acked(history.acked_batches() + 100).await;
     more().await;
     let released_version = released_version(&cluster[0]).await;
-    let has_consumers = released_version >= 2;
-    if has_consumers {
-        create_consumer_and_bucket(&cluster);
-    }
+    create_consumer_and_bucket(&cluster);
 
     for (i, program) in [(0, None), (1, None), (1, Some(released.clone())), (1, None)] {
         restart_with(&mut cluster, i, program).await;
         if i == 0 {
-            // Nodes whose binary does not support holds receive this one when they are upgraded.
             ok(&cluster[0].client_addr(), "cluster upgrade --hold");
         }
         more().await;
-        if has_consumers {
-            use_consumer_and_bucket(&cluster);
-        }
+        use_consumer_and_bucket(&cluster);
     }
     let version = async |i: usize| cluster[i].api().await.info().await.unwrap().cluster_version;
     assert_eq!(
@@ -190,16 +167,6 @@ async fn cluster_is_upgraded_node_by_node() {
         "one node does not support the next version"
     );
     administer_under_old_leader(&cluster, 2, "mixed").await;
-    // A server or an entry of level 1 would treat the deletion of one message as a purge of everything.
-    if released_version == 1 {
-        for server in cluster.addresses() {
-            let mut config = ClientConfig::new([server.clone()]);
-            (config.learn_nodes, config.retry_for) = (false, Duration::ZERO);
-            let removed = Client::new(config).unwrap().delete_message("mixed", 0, 6).await;
-            assert!(removed.is_err(), "{removed:?}");
-            assert_eq!(ok(&server, "sub mixed --raw -q").split_whitespace().count(), 2);
-        }
-    }
 
     // Every node runs the new binary, and the node that was upgraded first can still return and lead.
     restart_with(&mut cluster, 2, None).await;
@@ -222,15 +189,65 @@ async fn cluster_is_upgraded_node_by_node() {
     .await;
     more().await;
     administer(&cluster, "upgraded").await;
-    if !has_consumers {
-        create_consumer_and_bucket(&cluster);
-    }
     use_consumer_and_bucket(&cluster);
 
     let counts = crowd.stop().await;
     let tally = verify::at_every_node(&cluster, &history, &names).await;
     let tally = tally.unwrap_or_else(|wrong| panic!("SEED={seed}: {wrong:#?}\n{counts}"));
     println!("{tally:?}\n{counts}");
+}
+
+/// The two binaries have different versions of openraft, which authorise the votes of a transfer differently.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a released binary: make test-upgrade"]
+async fn leaders_change_in_a_mixed_cluster() {
+    let seed = seed("leaders_change_in_a_mixed_cluster");
+    let options = Options {
+        program: Some(released()),
+        ..Options::plain()
+    };
+    let mut cluster = Cluster::networked(3, options).await;
+    let streams = streams(&cluster, false).await;
+    let names: Vec<String> = streams.iter().map(name_of).collect();
+    let history = Arc::new(History::default());
+    let crowd = Crowd::start(&history, &cluster.addresses(), &streams, seed);
+    let more = async || history.wait_acked(history.acked_batches() + 20).await;
+    let transfer = async |cluster: &mut Cluster, to: usize| {
+        if cluster.wait().leader("own").await != to {
+            // The command fails unless the named node wins.
+            let line = format!("shard leader step-down own --to node-{}", to + 1);
+            ok(&cluster[to].client_addr(), &line);
+        }
+    };
+
+    // The new binary is first in the minority, and then in the majority.
+    for upgraded in 0..2 {
+        restart_with(&mut cluster, upgraded, None).await;
+        cluster.wait().settled().await;
+        for to in [0, 1, 2, 0, 2, 1, 0] {
+            transfer(&mut cluster, to).await;
+            more().await;
+        }
+        for leader in [0, 2] {
+            transfer(&mut cluster, leader).await;
+            cluster.pause(leader);
+            cluster.wait().new_leader("own", leader).await;
+            more().await;
+            cluster.resume(leader);
+            cluster.wait().healthy().await;
+
+            transfer(&mut cluster, leader).await;
+            cluster.kill(leader).await;
+            cluster.wait().new_leader("own", leader).await;
+            more().await;
+            cluster[leader].restart().await;
+            cluster.wait().healthy().await;
+        }
+    }
+
+    let counts = crowd.stop().await;
+    let tally = verify::at_every_node(&cluster, &history, &names).await;
+    tally.unwrap_or_else(|wrong| panic!("SEED={seed}: {wrong:#?}\n{counts}"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -264,15 +281,12 @@ async fn standalone_node_returns_to_the_released_binary() {
     ok(&node.client_addr(), "cluster upgrade --finish");
     node.term();
     node.wait_exit().await;
-    // Binaries of cluster version 1 do not compare the active version with their own at startup.
-    if released_version >= 2 {
-        node.options.program = Some(released());
-        node.launch();
-        let has_started = node.try_ready().await.is_ok();
-        assert_eq!(has_started, released_version == CLUSTER_VERSION, "{}", node.log());
-        if has_started {
-            node.kill9().await;
-        }
+    node.options.program = Some(released());
+    node.launch();
+    let has_started = node.try_ready().await.is_ok();
+    assert_eq!(has_started, released_version == CLUSTER_VERSION, "{}", node.log());
+    if has_started {
+        node.kill9().await;
     }
     node.options.program = None;
     node.restart().await;
@@ -312,7 +326,6 @@ async fn regions_upgrade_in_either_order_with_released_clients() {
             let (node, gateway) = (Node::start(options).await, own_address());
             regions.push(Region { node, gateway });
         }
-        let follows_redirects = released_version(&regions[0].node).await >= 2;
         old_client(&regions[0], "stream create orders").unwrap();
         old_client(&regions[0], "pub orders before").unwrap();
         for at in order {
@@ -341,32 +354,14 @@ async fn regions_upgrade_in_either_order_with_released_clients() {
             },
         )
         .await;
-        // Clients follow a redirect to another region from cluster version 2 on. Older ones report the writer's name.
-        let published = old_client(us, "pub orders redirected");
-        let expected: &[&str] = if follows_redirects {
-            published.unwrap();
-            &["redirected", "after"]
-        } else {
-            let error = published.unwrap_err();
-            assert!(error.contains("eu"), "{error}");
-            &["after"]
-        };
+        old_client(us, "pub orders redirected").unwrap();
         ok(&us.node.client_addr(), "mirror promote orders");
         old_client(us, "pub orders after").unwrap();
         until("the former writer follows", async || {
-            old_client(eu, "sub orders --raw -q").is_ok_and(|read| read.lines().skip(3).eq(expected.iter().copied()))
+            old_client(eu, "sub orders --raw -q").is_ok_and(|read| read.lines().skip(3).eq(["redirected", "after"]))
         })
         .await;
     }
-}
-
-async fn release_supports(feature: Feature) -> bool {
-    let node = Node::start(Options {
-        program: Some(released()),
-        ..Options::plain()
-    })
-    .await;
-    feature.is_active(released_version(&node).await)
 }
 
 /// Waits until the first shard of a stream has no local messages.
@@ -382,9 +377,6 @@ async fn await_offload(node: &Node, stream: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a released binary: make test-upgrade"]
 async fn tier_and_kafka_groups_survive_an_upgrade_and_a_rollback() {
-    if !release_supports(Feature::Tiering).await {
-        return;
-    }
     let tier = tempfile::tempdir().unwrap();
     let options = Options {
         program: Some(released()),
@@ -446,9 +438,6 @@ async fn tier_and_kafka_groups_survive_an_upgrade_and_a_rollback() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a released binary: make test-upgrade"]
 async fn mirrored_durability_holds_between_releases() {
-    if !release_supports(Feature::MirroredDurability).await {
-        return;
-    }
     let mut regions = Vec::new();
     for name in ["eu", "us"] {
         let gateway = own_address();
@@ -500,9 +489,6 @@ async fn upgrade_replicates_streams_and_stops_queues_from_dropping_jobs() {
         ..Options::plain()
     };
     let mut cluster = Cluster::start(3, options).await;
-    if released_version(&cluster[0]).await < 6 {
-        return;
-    }
     let queue = "stream create jobs --retention work-queue --max-messages 2";
     let server = cluster[0].client_addr();
     for line in [

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mainstem::client::current::{Client, ClientConfig, Message};
+use mainstem::client::{Client, ClientConfig, Message};
 
 use crate::harness::{Cluster, Options, until};
 use crate::nats::{config, jetstream, with_listener};

@@ -208,20 +208,22 @@ async fn peer_traffic_is_reported_in_metrics() {
     create(&all, spec("s", 3)).await;
     for node in &cluster.nodes {
         until("a session to each of the others", async || {
-            node.metric("raft_peer_sessions").await == 2.0
+            node.metric("mainstem_raft_peer_sessions").await == 2.0
         })
         .await;
-        assert!(node.metric("raft_peer_sent_bytes_total").await > 0.0);
-        assert!(node.metric("raft_peer_received_bytes_total").await > 0.0);
+        assert!(node.metric("mainstem_raft_peer_sent_bytes_total").await > 0.0);
+        assert!(node.metric("mainstem_raft_peer_received_bytes_total").await > 0.0);
         until("peer calls succeed", async || {
-            node.metric("raft_peer_calls_total{outcome=\"answered\"}").await > 0.0
+            node.metric("mainstem_raft_peer_calls_total{outcome=\"answered\"}")
+                .await
+                > 0.0
         })
         .await;
     }
     until("the round trip is measured", async || {
         let mut measured = 0.0;
         for node in &cluster.nodes {
-            measured += node.metric("raft_peer_round_trip_seconds_count").await;
+            measured += node.metric("mainstem_raft_peer_round_trip_seconds_count").await;
         }
         measured > 0.0
     })
@@ -230,14 +232,14 @@ async fn peer_traffic_is_reported_in_metrics() {
     let meta = all.cluster().await.unwrap().meta.unwrap();
     let at = meta.leader_node.unwrap() as usize - 1;
     let other = (at + 1) % 3;
-    let before = cluster[other].metric("raft_leader_changes_total").await;
+    let before = cluster[other].metric("mainstem_raft_leader_changes_total").await;
     cluster[at].kill9().await;
     until("the leader change is counted", async || {
-        cluster[other].metric("raft_leader_changes_total").await > before
+        cluster[other].metric("mainstem_raft_leader_changes_total").await > before
     })
     .await;
     until("the session is closed", async || {
-        cluster[other].metric("raft_peer_sessions").await == 1.0
+        cluster[other].metric("mainstem_raft_peer_sessions").await == 1.0
     })
     .await;
     cluster[at].restart().await;

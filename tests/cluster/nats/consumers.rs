@@ -247,7 +247,7 @@ async fn a_worker_that_stops_reading_does_not_block_the_others() {
     next(&mut consumer.stream().max_messages_per_batch(1).messages().await.unwrap())
         .await
         .unwrap();
-    assert_eq!(node.metric("nats_slow_consumers_total").await, 0.0);
+    assert_eq!(node.metric("mainstem_nats_slow_consumers_total").await, 0.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

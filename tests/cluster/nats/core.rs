@@ -99,7 +99,10 @@ async fn a_flood_disconnects_only_the_subscriber_that_does_not_read() {
     join_all(floods).await;
     assert_eq!(term().await, term_before);
     for (index, node) in cluster.nodes.iter().enumerate() {
-        assert_eq!(node.metric("nats_slow_consumers_total").await, f64::from(index == 1));
+        assert_eq!(
+            node.metric("mainstem_nats_slow_consumers_total").await,
+            f64::from(index == 1)
+        );
         // 576 MiB were published.
         assert!(node.memory().0 < 400 << 20, "{:?}", node.memory());
     }

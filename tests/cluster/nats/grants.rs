@@ -244,6 +244,7 @@ async fn deliver_subject_in_metadata_needs_its_grant() {
     for (subject, expected) in [("cmd.run", DENIED), ("_INBOX.x", "OK")] {
         let request = v1::CreateConsumerRequest {
             spec: Some(spec(subject)),
+            ensure: false,
         };
         assert_eq!(reason(owner.consumers().create_consumer(request).await), expected);
     }

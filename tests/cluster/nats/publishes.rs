@@ -105,11 +105,8 @@ async fn a_full_stream_stores_exactly_the_messages_that_fit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unavailable_stream_is_not_reported_as_empty() {
     let mut cluster = start_cluster().await;
-    jetstream(&cluster[0])
-        .await
-        .create_stream(config("s", 1))
-        .await
-        .unwrap();
+    // A NATS request for one replica would get three.
+    cluster[0].cli_output("stream create s --replicas 1");
     let leader = cluster.wait().leader("s").await;
     let context = jetstream(&cluster[(leader + 1) % 3]).await;
     until("the node knows the stream", async || {

@@ -193,6 +193,12 @@ async fn each_cluster_controls_remote_rights() {
     let refused = far.create_stream(spec("more")).await.unwrap_err();
     assert_eq!(refused.reason, "REMOTE_DENIED", "{refused}");
     assert!(eu.says("pub orders hello --cluster us").contains("REMOTE_DENIED"));
+    // The link may read that the lock is held, but the caller must get the denial.
+    us.client().create_bucket("locks", Default::default()).await.unwrap();
+    let lease = Duration::from_secs(60);
+    let _held = us.client().bucket("locks").lock("l", lease).await.unwrap();
+    let refused = far.bucket("locks").try_lock("l", lease, Duration::ZERO).await;
+    assert_eq!(refused.unwrap_err().reason, "REMOTE_DENIED");
     us.says("gateway add eu --allow read,publish");
     until("publishing is allowed", async || {
         eu.says("pub orders hello --cluster us").contains('2')

@@ -96,7 +96,11 @@ async fn request_is_forwarded_only_once() {
     let route = [(CLUSTER, "us"), (CLUSTER, "ap")];
     assert_eq!(serving_cluster(&at_eu, &route).await.unwrap(), "us");
     // Simulate a node of eu that did not strip the routing header.
-    let forwarded = [("mainstem-passed-on", "eu"), (CLUSTER, "ap")];
+    let forwarded = [
+        ("mainstem-passed-on", "eu"),
+        ("mainstem-passed-on", "user anonymous open"),
+        (CLUSTER, "ap"),
+    ];
     assert_eq!(serving_cluster(&us.gateway, &forwarded).await.unwrap(), "us");
     // us returns a redirect to the writer instead of forwarding again.
     let publish = v1::PublishRequest {

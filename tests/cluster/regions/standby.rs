@@ -115,7 +115,10 @@ async fn standby_consumer_redirects_clients_to_the_writer() {
     let mut service = us.node.api().await.consumers();
     let (stream, name) = (ORDERS.to_owned(), "w".to_owned());
     let spec = us.client().get_consumer(ORDERS, "w").await.unwrap().spec;
-    let create = v1::CreateConsumerRequest { spec: spec.clone() };
+    let create = v1::CreateConsumerRequest {
+        spec: spec.clone(),
+        ensure: false,
+    };
     assert!(service.create_consumer(create).await.unwrap().into_inner().existed);
     let update = v1::UpdateConsumerRequest {
         spec,

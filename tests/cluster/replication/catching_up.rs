@@ -234,7 +234,7 @@ async fn cached_value_is_not_served_after_a_snapshot_replaced_it() {
     }
     wait_for_log_purge(&cluster, follower).await;
     cluster.resume(follower);
-    let is_installed = async || cluster[follower].metric("raft_snapshot_installs_total").await > 0.0;
+    let is_installed = async || cluster[follower].metric("mainstem_raft_snapshot_installs_total").await > 0.0;
     until("a snapshot is installed", is_installed).await;
     for (key, value) in [("last", "new"), ("replaced", "new"), ("kept", "old")] {
         until("the follower serves the snapshot", async || has(key, value).await).await;

@@ -132,7 +132,7 @@ async fn session_follows(cluster: &Cluster, stream: &str) -> usize {
 }
 
 async fn sessions(node: &Node) -> f64 {
-    node.metric("api_open_sessions{kind=\"publish\"}").await
+    node.metric("mainstem_api_open_sessions{kind=\"publish\"}").await
 }
 
 /// Waits until every replica of the stream responds to its leader.
@@ -244,7 +244,7 @@ async fn unary_publishes_follow_the_leader_and_survive_its_failure() {
         begun.elapsed()
     };
     let calls = async |node: &Node| {
-        let name = "api_requests_total{method=\"PublishService/Publish\",code=\"OK\"}";
+        let name = "mainstem_api_requests_total{method=\"PublishService/Publish\",code=\"OK\"}";
         node.metric(name).await
     };
     transfer_leadership(&cluster, "s").await;

@@ -90,7 +90,7 @@ async fn leader_with_wrong_clock_expires_nothing_early() {
         publish(&api, "short", last).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
         // Check the metric, because balancing may have moved leadership to nodes that do expire messages.
-        let runs = cluster[at].metric("broker_expiry_runs_total").await;
+        let runs = cluster[at].metric("mainstem_broker_expiry_runs_total").await;
         assert_eq!(runs, 0.0, "the node must not run expiry");
         assert!(publish(&api, "s", last).await.duplicate, "a retry is deduplicated");
         last += 1;

@@ -250,7 +250,7 @@ async fn buckets_from_the_command_line() {
         value.contains("has no value")
     })
     .await;
-    says("kv rm settings a.b --purge");
+    says("kv rm settings a.b --purge --yes");
     assert_eq!(says("kv history settings a.b").lines().count(), 1);
     assert_eq!(says("kv ls"), "settings\n");
     says("kv rm settings --yes");

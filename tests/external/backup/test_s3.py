@@ -195,8 +195,15 @@ def test_only_tls_needs_a_trust_store(site: Site, tmp_path: Path, scheme: str) -
 
 
 @contextlib.contextmanager
-def proxy(site: Site, fault: Callable[[http.server.BaseHTTPRequestHandler], int | None]) -> Iterator[str]:
-    """Yields an endpoint that forwards each request to the S3 server, unless `fault` returns a status for it."""
+def proxy(
+    site: Site,
+    fault: Callable[[http.server.BaseHTTPRequestHandler], int | None],
+    edit: Callable[[bytes], bytes] = bytes,
+) -> Iterator[str]:
+    """Yields an endpoint that forwards each request to the S3 server, unless `fault` returns a status for it.
+
+    `edit` changes the body of each response, and must keep its length.
+    """
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def forward(self) -> None:
@@ -212,7 +219,7 @@ def proxy(site: Site, fault: Callable[[http.server.BaseHTTPRequestHandler], int 
                     if name.lower() != "transfer-encoding":
                         self.send_header(name, value)
                 self.end_headers()
-                self.wfile.write(response.read())
+                self.wfile.write(edit(response.read()))
 
         do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = forward
 
@@ -475,3 +482,63 @@ def test_the_text_of_a_response_reaches_no_client_and_no_log(site: Site, tmp_pat
         for output in [*outputs, (tmp_path / "node.log").read_text()]:
             assert "status 400 (ExpiredToken)" in output
             assert "s3cr3t" not in output
+
+
+def reverse_listing(body: bytes) -> bytes:
+    pattern = re.compile(rb"<Contents>.*?</Contents>", re.DOTALL)
+    entries = pattern.findall(body)
+    return pattern.sub(lambda _: entries.pop(), body)
+
+
+def test_a_store_with_unsorted_listings_and_folder_objects(site: Site, tmp_path: Path) -> None:
+    with proxy(site, lambda _: None, reverse_listing) as endpoint, tiered(site, tmp_path, "odd", endpoint) as node:
+        for count in (1, 2):
+            node.cli("pub s", stdin=random_lines(count))
+            wait_until(lambda: " 0 B local" in node.cli("stream info s"))
+        node.cli("backup run nightly --to s3://odd/backup", AWS_ENDPOINT_URL=endpoint)
+        node.cli("cluster tier restore s --as copy --no-tier")
+        assert node.cli("sub copy --raw") == node.cli("sub s --raw")
+
+        folders = {str(folder) for key in site.keys("odd") for folder in Path(key).parents[:-1]}
+        for folder in [*folders, "backup/leases"]:
+            for name in ("", ".keep", "empty/"):
+                site.s3("PUT", f"odd/{folder}/{name}")
+        node.cli("stream delete-message s 1 --yes")
+        node.cli("cluster tier erase s")
+        for command in ("run nightly --to", "prune --keep-last 1 --yes --from", "verify --from"):
+            node.cli(f"backup {command} s3://odd/backup", AWS_ENDPOINT_URL=endpoint)
+
+    (home := tmp_path / "new").mkdir()
+    with tiered(site, home, "odd-new", site.endpoint) as node:
+        node.cli("cluster tier rm s --from s3://odd/prod --force --yes")
+    assert not [key for key in site.keys("odd") if key.startswith("prod/") and "/0000" in key]
+
+
+def test_a_location_names_its_region_and_endpoint(site: Site, tmp_path: Path) -> None:
+    def check_region(request: http.server.BaseHTTPRequestHandler) -> int | None:
+        """Redirects without a location, as S3 does if a bucket is in another region."""
+        region = "eu-west-1" if request.path.startswith("/europe") else "us-east-1"
+        return None if f"/{region}/s3/" in request.headers["Authorization"] else 301
+
+    def only_asia(request: http.server.BaseHTTPRequestHandler) -> int | None:
+        asia_requests.append(request.path)
+        return None if "/ap-south-1/s3/" in request.headers["Authorization"] else 301
+
+    asia_requests: list[str] = []
+    for bucket in ("europe", "asia"):
+        site.s3("PUT", bucket)
+    with proxy(site, check_region) as own, proxy(site, only_asia) as other, tiered(site, tmp_path, "us1", own) as node:
+        node.cli("cluster tier move s3://europe@eu-west-1/prod")
+        node.cli(f"cluster tier move {other}/asia@ap-south-1/prod")
+        assert node.json("cluster tier info")["location"] == f"{other}/asia@ap-south-1/prod"
+        assert any(path.startswith("/asia/prod/") for path in asia_requests)
+
+        assert "BUCKET@REGION" in node.cli("cluster tier restore s --from s3://europe/prod --as copy", code=2)
+        node.cli("cluster tier restore s --from s3://europe@eu-west-1/prod --as copy")
+        assert node.cli("sub copy --raw") == node.cli("sub s --raw")
+        node.cli(f"backup run nightly --to {other}/asia@ap-south-1/backup")
+
+        host = other.removeprefix("http://")
+        for location in (f"http://key:secret@{host}/asia", "s3://key:secret@asia", "s3://asia@", other):
+            assert "secret" not in node.cli(f"cluster tier ls --from {location}", code=2)
+        assert "AWS_ALLOW_HTTP" in node.cli(f"backup ls --from {other}/asia", code=2, AWS_ALLOW_HTTP="false")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from servers import Server, cluster, program, until  # noqa: F401
+from servers import ANY_PORT, Server, cluster, program, until  # noqa: F401
 from test_s3 import WEED, site  # noqa: F401
 
 
@@ -49,9 +49,9 @@ def stored_bytes(tier):
 
 
 @contextlib.contextmanager
-def running(folder):
+def running(folder, *flags):
     folder.mkdir(exist_ok=True)
-    node = Server(folder)
+    node = Server(folder, *flags)
     node.start()
     try:
         yield node
@@ -312,7 +312,8 @@ def test_an_archived_object_hides_no_other_problem(site, tmp_path, monkeypatch):
         run(node, "cluster tier set s3://cold/prod")
         for stream in ("first", "second"):
             run(node, f"stream create {stream} --local-bytes 0")
-            offload(node, stream, payloads(3))
+            # Several messages can end up in several objects.
+            offload(node, stream, payloads(1))
         first, second = (key for key in site.keys("cold") if "/0000" in key and "/shards/" not in key)
         archive(first)
         site.s3("DELETE", f"cold/{second}")
@@ -410,3 +411,69 @@ def test_a_recovery_keeps_the_rewrite_that_the_survivor_missed(cluster, tier):  
     *restored, new = messages(survivor, "copy")
     assert {one["sequence"]: one["payload"] for one in restored} == {2: kept[0]["payload"], 3: kept[1]["payload"]}
     assert new["payload"] == "new"
+
+
+def test_a_recovery_stops_at_later_messages_in_the_tier_and_ends_healthy(cluster, tier, tmp_path):  # noqa: F811
+    survivor, other, _ = cluster
+    run(other, f"cluster tier set {tier}")
+    run(other, "stream create s --local-bytes 0")
+    offload(other, "s", ["kept"])
+    run(survivor, "sub s --no-learn")
+    survivor.stop()
+    offload(other, "s", ["missed"])
+    for lost in cluster[1:]:
+        lost.kill()
+    survivor.start()
+
+    recover = "cluster recover --lost n2,n3 --yes"
+    unmounted = tier.rename(tmp_path / "unmounted")
+    assert "cannot check whether the tier has later messages" in run(survivor, recover, code=2)
+    unmounted.rename(tier)
+    refused = run(survivor, recover, code=2)
+    assert "the tier up to 2" in refused
+    assert "the tier has later messages of s" in refused
+    assert "mainstem cluster tier claim" in run(survivor, f"{recover} --ignore-copies", code=None)
+    run(survivor, "cluster tier claim --yes")
+
+    with contextlib.ExitStack() as replacements:
+        for name in ("n2", "n3"):
+            flags = ("--name", name, "--peer-listen", ANY_PORT, "--join", survivor.peer)
+            replacements.enter_context(running(tmp_path / f"new-{name}", *flags))
+        run(survivor, "cluster health --within 1m --nodes 3 --interval 100ms")
+
+
+@pytest.mark.parametrize("restore", ["backup restore clicks --from {}", "cluster tier restore clicks"])
+def test_a_stream_resumes_copying_from_a_restored_source(node, tmp_path, restore):
+    run(node, "stream create clicks --local-bytes 0")
+    run(node, "stream create archive --source clicks")
+    offload(node, "clicks", ["1", "2"])
+    run(node, f"backup run nightly --to {tmp_path}/backup --stream clicks")
+    run(node, "stream edit clicks --local-bytes 1GiB --yes")
+    run(node, "pub clicks lost")
+    until(lambda: len(messages(node, "archive")) == 3)
+    run(node, "stream rm clicks --now --yes")
+
+    run(node, restore.format(tmp_path / "backup"))
+    run(node, "pub clicks new")
+    until(lambda: "new" in run(node, "sub archive --raw"))
+    assert run(node, "sub archive --raw").split() == ["1", "2", "lost", "new"]
+
+
+def test_a_restored_queue_awaits_the_streams_that_copied_it(node, tier, tmp_path):
+    run(node, "stream create jobs --retention work-queue --local-bytes 0")
+    run(node, "stream create audit --source jobs")
+    offload(node, "jobs", ["1"])
+    with running(tmp_path / "new") as new:
+        output = run(new, f"cluster tier restore jobs --from {tier} --no-tier", code=None)
+        assert "until it is a source of audit again" in output
+
+
+def test_a_restore_keeps_the_age_limit_of_a_topic_with_an_empty_partition(node, tier, tmp_path):
+    settings = "--shards 2 --explicit-shards --local-bytes 0 --max-age 30days"
+    run(node, f"stream create shop_orders --kafka-topic shop.orders {settings}")
+    offload(node, "shop_orders", ["1"])
+    until(lambda: sum(len(stream["shards"]) for stream in json.loads(run(node, "cluster tier ls --json"))) == 3)
+    with running(tmp_path / "new") as new:
+        run(new, f"cluster tier restore shop.orders --from {tier} --no-tier")
+        limits = json.loads(run(new, "stream info shop_orders --json"))["limits"]
+        assert limits.get("max_age_us") == 30 * 86_400 * 10**6

@@ -15,8 +15,9 @@ from servers import cluster, program, server, stream  # noqa: F401
 @pytest.fixture
 def run(server, stream):  # noqa: F811
     def run(line, code=0, stdin=""):
-        command = [program(), "--server", server.address, "--namespace", stream, *line.split()]
-        done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=30, check=False)
+        command = [program(), "--server", server.address, *line.split()]
+        env = {**os.environ, "MAINSTEM_NAMESPACE": stream}
+        done = subprocess.run(command, input=stdin, env=env, capture_output=True, text=True, timeout=30, check=False)
         assert done.returncode == code, done.stderr
         return done
 
@@ -35,6 +36,22 @@ def test_a_script_needs_yes_for_an_age_that_deletes_keys(run):
     time.sleep(0.3)
     assert "remove about 1 of 1" in run("kv edit settings --max-age 200ms", code=2).stderr
     assert run("kv get settings key").stdout == "value"
+
+
+@pytest.mark.parametrize(
+    ("setup", "deletion"),
+    [
+        (["stream create s --allow-schedules", "pub s later --delay 2h"], "stream edit s --max-age 1h"),
+        (["stream create s --max-messages 5", "pub s kept"], "bench pub --stream s --count 10"),
+        (["stream create s --retention interest", "consumer create s c"], "consumer edit s c --inactive 1h"),
+        (["kv create b", "kv put b key value"], "kv rm b key --purge"),
+    ],
+)
+def test_a_script_needs_yes_for_an_indirect_deletion(run, setup, deletion):
+    for line in setup:
+        run(line)
+    assert "nothing was changed" in run(deletion, code=2).stderr
+    run(f"{deletion} --yes")
 
 
 def test_an_edit_cannot_expire_a_held_lock(run, client):

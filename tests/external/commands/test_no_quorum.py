@@ -21,6 +21,7 @@ NEED_A_QUORUM = {
     "stream purge": "s --yes",
     "stream delete-message": "s 1 --yes",
     "stream adopt": "s",
+    "stream release": "s --yes",
     "stream seal": "s --yes",
     "stream subjects": "s",
     "stream view": "s",
@@ -47,7 +48,6 @@ NEED_A_QUORUM = {
     "kv keys": "b",
     "kv get": "b k",
     "kv put": "b k v",
-    "kv update": "b k v 1",
     "kv history": "b k",
     "kv watch": "b",
     "kv rm": "b k",
@@ -117,7 +117,7 @@ NEED_A_QUORUM = {
 }
 # These respond from the node's own state, and must warn that it may be outdated.
 RESPOND_LOCALLY = {
-    **dict.fromkeys(["stream ls", "stream report", "kv ls", "shard ls", "node ls", "client ls", "quarantine ls"], ""),
+    **dict.fromkeys(["stream ls", "stream report", "kv ls", "shard ls", "client ls", "quarantine ls"], ""),
     **dict.fromkeys(["cluster info", "cluster nodes", "cluster health", "cluster report", "cluster settings"], ""),
     **dict.fromkeys(["gateway ls", "gateway report", "mirror ls", "region status", "quota ls", "export", "info"], ""),
     **dict.fromkeys(["user ls", "user whoami", "role ls", "key ls", "access status", "access watch"], ""),
@@ -177,5 +177,7 @@ def test_every_command_reports_the_lost_quorum(cluster, tmp_path):  # noqa: F811
 
     with ThreadPoolExecutor(32) as pool:
         reports = dict(zip(COMMANDS, pool.map(first_report, COMMANDS, COMMANDS.values()), strict=True))
+    # On a loaded machine, 32 commands delay each other.
+    reports |= {name: first_report(name, COMMANDS[name]) for name, text in reports.items() if not text}
     wrong = [f"{name}: {text}" for name, text in reports.items() if not is_complete(text)]
     assert not wrong, "\n".join(wrong)

@@ -285,6 +285,9 @@ def test_shards_with_a_quorum_keep_the_consumers_that_the_first_shard_has_missed
         run(other, "consumer reset s reset --yes")
         client.delete_consumer("s", "removed")
         client.delete_consumer("s", "recreated")
+        for _ in range(16):
+            client.create_consumer("s", "brief", filters=["s.brief"])
+            client.delete_consumer("s", "brief")
         for name in ("late", "recreated"):
             run(other, f"consumer create s {name} --filter s.{name}")
         run(other, "consumer edit s late --ack-wait 1m")

@@ -23,7 +23,7 @@ def test_workflows_call_existing_make_targets() -> None:
         for words in re.findall(r"^[^#\n]*\bmake((?: [a-z-]+)+)", path.read_text(), re.MULTILINE)
         for target in words.split()
     }
-    assert {"demo-regions", "test-upgrade", "client", "tools", "test-image", "check-api"} <= called
+    assert {"demo-regions", "test-upgrade", "client", "tools", "test-image"} <= called
     assert called <= targets
 
 
@@ -32,13 +32,13 @@ def test_client_only_binary_does_not_depend_on_the_server(target: str) -> None:
     selection = ["--package=mainstem-cli", f"--target={target}", "--edges=normal,build"]
     crates = {line.split()[0] for line in output("cargo", "tree", "--locked", "--prefix=none", *selection).splitlines()}
     own = {crate.removeprefix("mainstem-") for crate in crates if crate.startswith("mainstem")}
-    assert own == {"backup", "cli", "client", "import", "objects", "protocol", "tls"}
+    assert own == {"backup", "cli", "client", "import", "objects", "protocol", "records", "tls"}
     assert not [crate for crate in crates if re.search("rocksdb|jemalloc|openraft|bindgen|cmake|cxx", crate)]
 
 
 @pytest.mark.parametrize(
     ("crate", "build_input"),
-    [("mainstem-protocol", "proto/mainstem/v1/types.proto"), ("mainstem-client", "released/protocol.bin")],
+    [("mainstem-protocol", "proto/mainstem/v1/types.proto"), ("mainstem-client", "lib.rs")],
 )
 def test_crate_has_its_license_and_no_internal_protocol(crate: str, build_input: str) -> None:
     files = output("cargo", "package", "--locked", "--list", "--allow-dirty", f"--package={crate}").splitlines()

@@ -1,11 +1,7 @@
 //! Decodes arbitrary record batches, and checks that their records survive encoding.
 #![no_main]
 
-#[allow(dead_code)]
-#[path = "../../../src/server/kafka/records.rs"]
-mod records;
-
-use records::{Batch, Encoder, Record, RecordError};
+use mainstem_records::{self as records, Batch, Encoder, Record, RecordError};
 
 const BYTES_MAX: usize = 1 << 16;
 

@@ -6,11 +6,14 @@ To use the fixture, import it: `from broker import broker  # noqa: F401`. Withou
 import contextlib
 import os
 import socket
+import struct
 import subprocess
 import time
 from pathlib import Path
 
 import pytest
+
+from proxy import receive, send
 
 INSTALLATION = os.environ.get("KAFKA_REFERENCE")
 USER, PASSWORD = "alice", "alice-secret"
@@ -89,6 +92,26 @@ class Broker:
             peer.start()
             yield peer
 
+    @contextlib.contextmanager
+    def quota(self, client_id, bytes_per_second):
+        """Limits the rate at which a client fetches from each broker."""
+
+        def alter(operation):
+            # Version 0 of AlterClientQuotas, which librdkafka does not have.
+            entity = struct.pack(">i", 1) + string("client-id") + string(client_id)
+            change = struct.pack(">i", 1) + string("consumer_byte_rate") + struct.pack(">d?", *operation)
+            request = struct.pack(">hhihi", 49, 0, 0, -1, 1) + entity + change + b"\0"
+            with socket.create_connection(("127.0.0.1", int(self.kafka.split(":")[1]))) as connection:
+                send(connection, request)
+                assert receive(connection)[12:14] == bytes(2)
+
+        def string(text):
+            return struct.pack(">h", len(text)) + text.encode()
+
+        alter((bytes_per_second, False))
+        yield
+        alter((0, True))
+
     def start(self):
         properties, log = self.folder / "server.properties", self.folder / "log"
         if not properties.exists():
@@ -159,9 +182,7 @@ class Broker:
     def _create_keystore(self):
         key, keystore = self.folder / "key.pem", self.folder / "keystore.pem"
         command = "openssl req -x509 -newkey rsa:2048 -nodes -days 30 -subj /CN=localhost"
-        # rustls rejects a CA certificate as a server certificate.
-        extensions = ["subjectAltName=IP:127.0.0.1,DNS:localhost", "basicConstraints=critical,CA:FALSE"]
-        flags = [flag for extension in extensions for flag in ("-addext", extension)]
+        flags = ["-addext", "subjectAltName=IP:127.0.0.1,DNS:localhost"]
         files = ["-keyout", key, "-out", self.certificate]
         subprocess.run([*command.split(), *flags, *files], check=True, capture_output=True)
         keystore.write_text(key.read_text() + self.certificate.read_text())

@@ -1,6 +1,7 @@
 """Fixtures that several test files share."""
 
 import contextlib
+import uuid
 
 import pytest
 
@@ -12,6 +13,11 @@ from support import await_health, listener
 def node(tmp_path_factory):
     with listener(tmp_path_factory.mktemp("node"), "--nats-listen", "127.0.0.1:0") as server:
         yield server
+
+
+@pytest.fixture
+def topic():
+    return f"t.{uuid.uuid4().hex[:8]}"
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
 from servers import cli, until
-from support import admin, config, create, produce, read
+from support import admin, config, create, listener, produce, read
 
 COMPACT = {"cleanup.policy": "compact", "max.compaction.lag.ms": "1000"}
 KEYS = [b"a", b"b c", b""]
@@ -92,6 +92,32 @@ def test_topic_of_an_earlier_release_is_restored_under_another_name(node, stream
 
     await_records(conf, stream, [(b"b c", b"old"), (b"", b"old"), (b"a", b"new")])
     assert f"{stream}.a" not in cli(node.address, "stream", "info", stream)
+
+
+@pytest.mark.parametrize("flag", ["--compact-by-key", "--explicit-shards"])
+def test_subjects_still_stand_for_keys_in_a_renamed_copy(node, stream, tmp_path, flag):
+    conf, original = config(node), f"{stream}-prices"
+    cli(node.address, "stream", "create", original, "--compact-after=1s", flag)
+    for key in ("apple", "pear"):
+        cli(node.address, "pub", f"{original}.{key}", "1")
+    cli(node.address, "backup", "run", stream, f"--stream={original}", f"--to={tmp_path}")
+    cli(node.address, "backup", "restore", original, f"--from={tmp_path}", f"--as={stream}")
+    assert [one.key() for one in read(conf, stream)] == [b"apple", b"pear"]
+    put(conf, stream, None, [b"apple"])
+    until(lambda: [(one.key(), one.value()) for one in read(conf, stream)] == [(b"pear", b"1"), (b"apple", None)])
+
+
+def test_offloaded_tombstones_expire(tmp_path):
+    (tier := tmp_path / "tier").mkdir()
+    with listener(tmp_path / "node") as node:
+        cli(node.address, "cluster", "tier", "set", str(tier))
+        create(config(node), "t", settings={"cleanup.policy": "compact", "local.retention.bytes": "1"})
+        produce(config(node), "t", [{"key": "gone", "value": "1"}, {"key": "gone", "headers": {"why": "asked"}}])
+        cli(node.address, "pub", "t.value", "8 bytes.", "-H", "KV-Operation:DEL")
+        produce(config(node), "t", [{"key": "last", "value": "1"}])
+        until(lambda: " 0 B local" in cli(node.address, "stream", "info", "t"))
+        cli(node.address, "stream", "edit", "t", "--compact-after=1s", "--tombstone-ttl=1s", "--yes")
+        until(lambda: [one.key() for one in read(config(node), "t")] == [b"value", b"last"])
 
 
 def test_later_compaction_keeps_records_with_the_default_subject(node, stream):

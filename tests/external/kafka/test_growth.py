@@ -7,7 +7,7 @@ import time
 
 import nats
 import pytest
-from confluent_kafka.admin import NewPartitions
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions
 
 from mainstem import Client
 from servers import cli, program, until
@@ -53,11 +53,13 @@ def test_open_sessions_and_sources_receive_the_new_partitions(nodes, stream):
     until(lambda: payloads(nodes[0], copy) == payloads(nodes[0], stream))
 
 
+@pytest.mark.parametrize("has_committed", [True, False])
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
-def test_existing_group_starts_at_the_beginning_of_a_new_partition(node, stream, protocol):
+def test_existing_group_starts_at_the_beginning_of_a_new_partition(node, stream, protocol, has_committed):
     conf = config(node)
     create(conf, stream)
-    commit(conf, stream, stream, 0)
+    if has_committed:
+        commit(conf, stream, stream, 0)
     settings = {"group.protocol": protocol, "auto.offset.reset": "latest", "topic.metadata.refresh.interval.ms": 200}
     with Members({**conf, **settings}, stream) as group:
         group.add()
@@ -105,6 +107,31 @@ def test_unsafe_growth_is_rejected(node, stream):
         cli(node.address, "stream", "edit", f"{stream}-plain", "--shards=2", "--compact-after=1s", "--compact-by-key")
     cli(node.address, "stream", "create", native)
     assert "INVALID_PARTITIONS" in error_of(grow, conf, native, 2)
+
+
+def test_compaction_is_rejected_after_growth(node, stream):
+    conf, empty = config(node), f"{stream}-empty"
+    for topic in (stream, empty):
+        create(conf, topic, 2)
+        grow(conf, topic, 5)
+    produce(conf, stream, [{"key": b"a", "value": b"1"}])
+
+    def compact(topic, **options):
+        entry = ConfigEntry("cleanup.policy", "compact", incremental_operation=AlterConfigOpType.SET)
+        admin(conf, "incremental_alter_configs", ConfigResource("topic", topic, incremental_configs=[entry]), **options)
+
+    assert "must be empty" in error_of(compact, stream, validate_only=True)
+    assert "must be empty" in error_of(compact, stream)
+    compact(empty)
+
+
+def test_a_file_from_before_the_growth_is_told_the_number_of_shards(node, stream, tmp_path):
+    create(config(node), stream, 2)
+    grow(config(node), stream, 4)
+    (tmp_path / "topic.toml").write_text(f"[streams.{stream}]\nshards = 2\nexplicit-shards = true\n")
+    command = [program(), "--server", node.address, "apply", tmp_path / "topic.toml", "--yes"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    assert "the stream has 4 shards, and none can be removed" in done.stderr
 
 
 def test_a_stream_with_a_successor_rejects_records(node, stream):

@@ -4,13 +4,13 @@ Most tests run with two sources: Mainstem's own listener, and the broker in KAFK
 Transactions, TLS and SCRAM need the broker.
 """
 
+import json
 import os
 import re
 import shlex
 import shutil
 import subprocess
 import time
-import uuid
 from pathlib import Path
 
 import pytest
@@ -54,11 +54,6 @@ def kafka(request):
     return request.getfixturevalue("broker")
 
 
-@pytest.fixture
-def topic():
-    return f"t.{uuid.uuid4().hex[:8]}"
-
-
 def command(node, address, topic, *flags):
     return [program(), "--server", node.address, "import", "kafka", "--from", address, "--topic", topic, *flags]
 
@@ -85,6 +80,12 @@ def contents(server, topic, partition=0, offset=None):
     start = ends(server, topic, partition)[0] if offset is None else offset
     records = read(config(server), topic, start, partition)
     return [(one.offset(), one.key(), one.value(), one.headers(), one.timestamp()) for one in records]
+
+
+def messages(node, topic):
+    """Counts the messages of a stream, even while it is unavailable."""
+    info = json.loads(cli(node.address, "stream", "info", topic.replace(".", "_"), "--json"))
+    return sum(shard["messages"] for shard in info["shards"])
 
 
 def settings(server, topic):
@@ -186,6 +187,13 @@ def test_a_key_stays_deleted_if_its_tombstone_expires_between_runs(node, source,
     until(is_removed)
     succeed(node, source, topic, *flags)
     assert keys(node) == {b"kept", b"roll"}
+
+
+def test_an_unknown_setting_cannot_be_dropped(node, source, topic):
+    create(config(source), topic, 1, {"retention.ms": "3600000"})
+    code, output = run(node, source, topic, "--drop-setting=retention_ms")
+    assert code == 2 and '"retention_ms"' in output
+    assert topic not in cli(node.address, "stream", "ls").replace("_", ".")
 
 
 def test_a_dropped_compaction_enables_no_retention(node, other, topic):

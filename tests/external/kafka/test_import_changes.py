@@ -1,5 +1,6 @@
 """`mainstem import kafka` while the broker in KAFKA_REFERENCE changes its leaders and settings between runs."""
 
+import os
 import signal
 import subprocess
 import time
@@ -11,7 +12,7 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 from broker import running
 from servers import cli, freeze, until
 from support import TIMEOUT, admin, commit, committed, config, consumer, create, produce
-from test_import import COMPACTED, command, contents, run, settings, succeed
+from test_import import COMPACTED, command, contents, messages, run, settings, succeed
 
 
 def alter_broker(conf, name, value):
@@ -90,20 +91,49 @@ def test_an_empty_copy_detects_an_unclean_election(node, first):
     assert "unclean leader election" in output
 
 
-def test_an_import_does_not_finish_while_a_commit_is_in_a_transaction(node, first):
-    conf, topic = config(first), "pending"
+@pytest.mark.parametrize("is_first_commit", [False, True])
+def test_an_import_does_not_finish_while_a_commit_is_in_a_transaction(node, first, topic, is_first_commit):
+    conf = config(first)
     create(conf, topic, 1)
     produce(conf, topic, ["v"] * 10)
-    commit(conf, "readers", topic, 2)
+    if not is_first_commit:
+        commit(conf, topic, topic, 2)
     producer = Producer({**conf, "transactional.id": topic})
     producer.init_transactions(TIMEOUT)
     producer.begin_transaction()
-    with consumer(conf, "readers") as reader:
+    with consumer(conf, topic) as reader:
         producer.send_offsets_to_transaction([TopicPartition(topic, 0, 10)], reader.consumer_group_metadata(), TIMEOUT)
-    assert run(node, first, topic)[0] != 0
+    for flag in ("--dry-run", "--no-finish"):
+        succeed(node, first, topic, flag)
+    assert "commit in an open transaction" in run(node, first, topic)[1]
     producer.commit_transaction(TIMEOUT)
-    succeed(node, first, topic)
-    assert committed(config(node), "readers", topic).offset == 10
+    until(lambda: run(node, first, topic)[0] == 0)
+    assert committed(config(node), topic, topic).offset == 10
+
+
+def test_an_import_follows_the_leaders_of_three_brokers(node, tmp_path, topic):
+    def leaders():
+        return [one.leader for one in AdminClient(conf).list_topics(topic, TIMEOUT).topics[topic].partitions.values()]
+
+    values = {"broker.session.timeout.ms": 6000, "offsets.topic.replication.factor": 3}
+    values["offsets.topic.num.partitions"] = 6
+    with running(tmp_path / "1", values) as first, first.peer(2) as second, first.peer(3):
+        conf, groups = config(first), [f"group-{n}" for n in range(6)]
+        admin(conf, "create_topics", NewTopic(topic, 3, replica_assignment=[[1, 2, 3], [2, 3, 1], [3, 1, 2]]))
+        produce(conf, topic, [{"value": os.urandom(10_000), "partition": n % 3} for n in range(3_000)])
+        for offset, group in enumerate(groups):
+            commit(conf, group, topic, offset)
+        # The quota keeps the copy running until the broker is killed.
+        with first.quota("mainstem-import", 300_000):
+            importing = subprocess.Popen(command(node, first.kafka, topic, "--replicas=1"))
+            until(lambda: topic.replace(".", "_") in cli(node.address, "stream", "ls") and messages(node, topic) > 0)
+            second.kill()
+            assert messages(node, topic) < 3_000
+            until(lambda: 2 not in leaders())
+        assert importing.wait(120) == 0
+        for partition in range(3):
+            assert contents(node, topic, partition) == contents(first, topic, partition)
+    assert [committed(config(node), group, topic).offset for group in groups] == list(range(6))
 
 
 def test_a_dropped_empty_policy_enables_no_retention(node, first):

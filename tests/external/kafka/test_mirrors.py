@@ -45,7 +45,8 @@ def test_a_promotion_makes_a_group_start_at_the_beginning_of_an_added_partition(
         run(us, "region failover --from eu --yes --force")
         # The mirror may have missed the growth.
         retry(us, "stream edit t --shards 2")
-        assert committed(config(us), "g", "t", 1).offset == 0
+        # If it has not, the partition begins after the unused sequences of the promotion.
+        assert committed(config(us), "g", "t", 1).offset in (0, 100_000)
 
 
 def hide_group(eu, us, settings=""):

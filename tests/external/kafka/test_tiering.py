@@ -7,6 +7,7 @@ import time
 import pytest
 from confluent_kafka import TopicPartition
 
+from mainstem import Client
 from servers import cli, until
 from support import TIMEOUT, config, consumer, create, listener, produce
 
@@ -51,3 +52,27 @@ def test_hung_tier_leaves_the_memory_to_local_reads(tiered):
             assigned(stack, config(node, max_partition_fetch_bytes=8 << 20), "cold")
         time.sleep(2)
         assert "local" in cli(node.address, "stream", "get", "local", "1")
+
+
+def test_the_copies_in_a_successor_keep_their_ages(tiered):
+    node, _ = tiered
+    with Client(node.address) as client:
+        client.create_stream("visits", shards=2)
+        for index in range(20):
+            client.publish(f"visits.{index}", "old")
+        # The readers of two shards may be one second apart.
+        time.sleep(1.1)
+        client.publish("visits.0", "new")
+        cli(node.address, "stream", "successor", "visits", "visits-v2", "--shards=1")
+
+        def times(stream):
+            return {(one.subject, one.payload): one.append_time for one in client.read(stream)}
+
+        old, new = times("visits"), times("visits-v2")
+        assert new.pop(("visits.0", b"new")) == old.pop(("visits.0", b"new"))
+        assert all(old[message] <= new[message] <= max(old.values()) for message in old)
+
+        client.create_stream("aged")
+        client.publish("aged", "x")
+        cli(node.address, "stream", "successor", "aged", "aged-v2")
+        assert times("aged-v2") == times("aged")

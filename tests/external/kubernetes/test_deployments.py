@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import secrets
 import socket
 import ssl
@@ -151,6 +152,23 @@ def test_unsafe_changes_are_refused(chart: Deployment) -> None:
             chart.kubectl(f"{change} statefulset eu")
     with pytest.raises(CommandError, match="cannot change in a rolling update"):
         chart.upgrade("tls.enabled=false")
+
+
+def test_volumes_are_enlarged(chart: Deployment) -> None:
+    pods = chart.pods()
+    chart.upgrade("storage.size=20480Mi")
+    with pytest.raises(CommandError, match="another class for new volumes"):
+        chart.upgrade("storage.className=fast")
+    with pytest.raises(CommandError, match="Helm cannot resize volumes") as refused:
+        chart.upgrade("storage.size=50Gi")
+    claims, orphan = re.findall(r"`kubectl -n eu ([^|`]*)", str(refused.value))
+    # These volumes have no storage class, so Kubernetes would reject the patch itself.
+    assert chart.kubectl(claims).split() == [f"persistentvolumeclaim/data-eu-{ordinal}" for ordinal in range(3)]
+    chart.kubectl(orphan)
+    chart.upgrade("storage.size=50Gi")
+    assert '"storage": "50Gi"' in chart.kubectl("get statefulset eu -o json")
+    chart.wait_until_healthy(3)
+    assert chart.pods() == pods
 
 
 def test_scaling(chart: Deployment) -> None:

@@ -15,7 +15,7 @@ from nats.js.api import ConsumerConfig
 from mainstem import Client, MainstemError, Message
 from mainstem.session import Session
 from mainstem.v1.consumer_pb2 import ListConsumersRequest, ListConsumersResponse
-from servers import ANY_PORT, Server, cli, program, until
+from servers import ANY_PORT, Server, cli, until
 from support import TIMEOUT, listener, run
 
 GOLDEN = Path(__file__).parents[3] / "tests" / "support" / "golden"
@@ -42,8 +42,8 @@ def from_golden(archive: str, folder: Path) -> Server:
 
 
 @pytest.fixture
-def older(tmp_path: Path) -> Iterator[Server]:
-    """A server at cluster version 3."""
+def migrated(tmp_path: Path) -> Iterator[Server]:
+    """A server at cluster version 6."""
     server = from_golden("release-4385113.tar.gz", tmp_path)
     try:
         cli(server.address, "access", "open", "--yes", "--key-file", str(tmp_path / "root.key"))
@@ -180,48 +180,6 @@ async def test_large_settings_over_nats(node: Server, stream: str) -> None:
         assert "second" in cli(node.address, "kv", "get", stream, key)
 
 
-def test_raised_limits_need_cluster_version_4(older: Server) -> None:
-    long = padded("s", 256)
-    with Client(older.address) as client:
-        client.create_stream("s", allow_schedules=True, transform=("s.in.*", "s.longer.*"))
-        calls: list[Any] = [
-            lambda: client.publish(long, ""),
-            lambda: client.publish(padded("s.in", 255), ""),
-            lambda: client.publish("s", "", delay=60, target=long),
-            lambda: client.purge("s", filter=long),
-            lambda: client.create_stream("t", subjects=[padded("t", 256)]),
-            lambda: client.create_stream("u", duplicate_window=WEEK),
-            lambda: client.create_consumer("s", "c" * 65),
-            lambda: client.create_consumer("s", "c", filters=[long]),
-            *(lambda k=k: client.create_consumer("s", k, **{k: LARGE_SETTINGS[k]}) for k in LARGE_SETTINGS),
-        ]
-        for call in calls:
-            with pytest.raises(MainstemError, match="cluster version 4"):
-                call()
-        cli(older.address, "cluster", "upgrade", "--finish")
-        for call in calls:
-            call()
-
-
-def test_older_clusters_copy_long_subjects_after_their_upgrade(node: Server, older: Server, tmp_path: Path) -> None:
-    cli(node.address, "gateway", "add", "golden", "--url", older.gateway, "--allow", "read,mirror")
-    cli(older.address, "gateway", "add", "eu", "--url", node.gateway)
-    subjects, vault = ["far", padded("far", 300)], str(tmp_path / "newer")
-    with Client(node.address) as origin, Client(older.address) as client:
-        origin.create_stream("far")
-        origin.publish(subjects[0], "")
-        cli(older.address, "mirror", "create", "far", "--from", "eu")
-        cli(older.address, "stream", "create", "sourced", "--source", "eu:far")
-        until(lambda: client.stream("far").messages == client.stream("sourced").messages == 1)
-        origin.publish(subjects[1], "")
-        until(lambda: "upgrade the receiving cluster" in cli(older.address, "mirror", "status", "far", "--json"))
-        cli(node.address, "backup", "run", "b", "--to", vault)
-        restore = [program(), "-s", older.address, "backup", "restore", "far", "--from", vault, "--as", "copy"]
-        assert "cluster version 4" in subprocess.run(restore, capture_output=True, text=True, check=False).stderr
-        cli(older.address, "cluster", "upgrade", "--finish")
-        until(lambda: subjects_of(client, "far") == subjects_of(client, "sourced") == subjects)
-
-
 def test_consumer_lists_exceed_one_response(own_server: Server) -> None:
     filters = [padded(f"s.{n}", 2_000) for n in range(16)]
     names = [f"c{n:03}" for n in range(400)]
@@ -237,42 +195,8 @@ def test_consumer_lists_exceed_one_response(own_server: Server) -> None:
     assert page.next == page.consumers[-1].spec.name > names[260]
 
 
-def test_restored_jetstream_rules_need_cluster_version_4(older: Server, tmp_path: Path) -> None:
-    vault = str(tmp_path / "rules")
-    with listener(tmp_path / "origin") as origin, Client(origin.address) as client:
-        client.create_stream("ruled", metadata={"mainstem.jetstream": "true"})
-        cli(origin.address, "backup", "run", "b", "--to", vault)
-    restore = [program(), "-s", older.address, "backup", "restore", "ruled", "--from", vault]
-    assert "cluster version 4" in subprocess.run(restore, capture_output=True, text=True, check=False).stderr
-    cli(older.address, "cluster", "upgrade", "--finish")
-    subprocess.run(restore, check=True)
-
-
-def test_edits_wait_for_the_upgrade_of_a_mirror(older: Server, tmp_path: Path) -> None:
-    with (
-        listener(tmp_path / "eu", "--cluster-name", "eu", "--gateway-listen", ANY_PORT) as origin,
-        Client(origin.address) as client,
-    ):
-        cli(origin.address, "gateway", "add", "golden", "--url", older.gateway, "--allow", "read,mirror")
-        cli(older.address, "gateway", "add", "eu", "--url", origin.gateway)
-        for name in ("mirrored", "local"):
-            client.create_stream(name, max_per_subject=1)
-        cli(older.address, "mirror", "create", "mirrored", "--from", "eu")
-        client.update_stream("mirrored", description="edited")
-        edits: dict[str, Any] = {"max_per_subject": 5, "duplicate_window": WEEK}
-        with pytest.raises(MainstemError, match="no such mirror"):
-            client.update_stream("local", **edits)
-        cli(older.address, "gateway", "add", "eu", "--url", origin.gateway, "--allow", "mirror")
-        client.update_stream("local", **edits)
-        for name, value in edits.items():
-            with pytest.raises(MainstemError, match='mirror in cluster "golden"'):
-                client.update_stream("mirrored", **{name: value})
-        cli(older.address, "cluster", "upgrade", "--finish")
-        client.update_stream("mirrored", **edits)
-
-
-def test_upgrade_separates_the_ack_wait_of_native_consumers(older: Server) -> None:
-    with Client(older.address) as client:
+def test_upgrade_separates_the_ack_wait_of_native_consumers(migrated: Server) -> None:
+    with Client(migrated.address) as client:
         client.create_stream("retried")
         client.create_consumer("retried", "native", backoff=[2, 1])
         # JetStream's ack wait is the first step.
@@ -282,6 +206,6 @@ def test_upgrade_separates_the_ack_wait_of_native_consumers(older: Server) -> No
             return [one.name for one in client.consumers("retried") if one.proto.spec.independent_ack_wait]
 
         assert not independent()
-        cli(older.address, "cluster", "upgrade", "--finish")
+        cli(migrated.address, "cluster", "upgrade", "--finish")
         until(independent)
         assert independent() == ["native"]

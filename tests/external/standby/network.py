@@ -23,6 +23,8 @@ class Route:
         self._is_held = False
         self._allowance = math.inf
         self._rate = math.inf
+        # The number of further connections to close, as a load balancer does if their backend is down.
+        self.refusals = 0
 
     def set(self, *, held: bool = False, allowance: float = math.inf, rate: float = math.inf) -> None:
         """`held` stops both directions. `allowance` (bytes) and `rate` (bytes per second) limit the responses."""
@@ -42,6 +44,10 @@ class Route:
 
     def add(self, caller: socket.socket, callee: socket.socket) -> None:
         with self._changed:
+            if self.refusals:
+                self.refusals -= 1
+                close(callee)
+                raise ConnectionRefusedError
             self._sockets += (caller, callee)
         for arguments in ((caller, callee, False), (callee, caller, True)):
             threading.Thread(target=self._forward, args=arguments, daemon=True).start()

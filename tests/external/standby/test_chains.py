@@ -99,3 +99,23 @@ def test_jobs_survive_if_a_local_consumer_in_the_middle_hides_their_consumer(dep
     deployment.lose(us)
     ap.client.promote_mirror("orders", force=True)
     assert ap.finish_jobs("orders", "billing", 1) == ["job"]
+
+
+def test_the_lag_of_a_mirror_excludes_the_gap_of_a_forced_promotion(deployment, chain):
+    eu, us, ap = chain
+    create_stream(eu, us, "orders", "quorum")
+    ap.client.create_mirror("orders", "us")
+    eu.client.publish("orders", "first")
+    eventually(lambda: ap.tail("orders") == 2)
+    deployment.feed(us, ap).set(rate=200_000)
+    deployment.lose(eu)
+    us.fail_over(eu)
+    us.client.publish("orders", "second")
+    lags = set()
+
+    def has_caught_up():
+        lags.update(mirror.behind for mirror in ap.client.mirrors())
+        return ap.tail("orders") == us.tail("orders")
+
+    eventually(has_caught_up, interval=0.01)
+    assert lags <= {None, 0, 1}

@@ -1,5 +1,6 @@
 """A promotion keeps the writer's consumers, and the messages that they need."""
 
+import contextlib
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -7,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from deployment import create_stream, eventually, holds_within
+from mainstem import MainstemError, Message
 from scenarios import JOBS, publish_jobs
 
 
@@ -319,3 +321,32 @@ def test_raise_of_the_level_waits_for_an_earlier_replay(deployment, wide_regions
         deployment.heal(eu, us)
         edit.result()
     assert not us.client.dead_letters("orders", "billing")
+
+
+def test_consumers_that_are_created_during_a_planned_promotion_get_their_messages(deployment):
+    eu, us = deployment.add("eu"), deployment.add("us")
+    us.protect(eu)
+    eu.run("stream create s --shards 6 --partition-by key --retention interest")
+    us.wait_for_mirror("s")
+    created, is_promoted = [], threading.Event()
+
+    def create(worker):
+        with contextlib.suppress(MainstemError):
+            while not is_promoted.is_set():
+                name = f"c{worker}-{len(created)}"
+                eu.client.create_consumer("s", name, filters=[f"s.{name}"])
+                created.append(name)
+
+    with ThreadPoolExecutor() as pool:
+        workers = [pool.submit(create, worker) for worker in range(4)]
+        try:
+            eventually(lambda: len(created) > 4)
+            us.run("mirror promote s --yes")
+        finally:
+            is_promoted.set()
+        for worker in workers:
+            worker.result()
+    # A creation after the promotion is local to the former writer.
+    names = {consumer.name for consumer in us.client.consumers("s")} & set(created)
+    us.client.publish_many("s", [Message(f"s.{name}", "x", key=str(key)) for name in names for key in range(20)])
+    assert us.client.stream("s").messages == 20 * len(names) > 0

@@ -117,3 +117,82 @@ def test_a_repeating_schedule_pauses_until_another_user_publishes_it(deployment,
 
         admin.publish("jobs.schedule.bob", every=1, target="jobs.bob")
         eventually(lambda: deliveries("jobs.bob") > count and "paused" not in health(eu))
+
+
+def test_neither_a_promotion_nor_a_restore_resumes_a_paused_schedule(regions, tmp_path):
+    eu, us = regions
+    eu.run("stream create jobs --allow-schedules")
+    with (
+        close(eu, tmp_path) as admin,
+        close(us, tmp_path) as standby,
+        create_user(eu, tmp_path, "bob", "publish jobs") as bob,
+    ):
+
+        def assert_paused(region, client, stream):
+            def deliveries(subject):
+                return sum(one.messages for one in client.subjects(stream, subject))
+
+            count, clock = deliveries("jobs.bob"), deliveries("jobs.clock")
+            eventually(lambda: deliveries("jobs.clock") >= clock + 2)
+            assert deliveries("jobs.bob") == count
+            eventually(lambda: f"the schedule jobs.schedule.bob of stream {stream} is paused" in health(region))
+
+        forged = {"Mainstem-Schedule-Owner": "eu/"}
+        bob.publish("jobs.schedule.bob", every=1, target="jobs.bob", headers=forged)
+        admin.publish("jobs.schedule.clock", every=1, target="jobs.clock")
+        eventually(lambda: admin.subjects("jobs", "jobs.bob"))
+        assert not admin.get_last("jobs", "jobs.bob").headers
+        eu.run("revoke bob publish jobs")
+        eu.run(f"backup run nightly --to {tmp_path}/backup")
+        eu.run(f"backup restore jobs --from {tmp_path}/backup --as copy --keep-settings")
+        assert_paused(eu, admin, "copy")
+        eventually(lambda: "jobs.schedule.clock" in us.run("stream subjects jobs", succeeds=None))
+        us.run("mirror promote jobs --yes")
+        assert_paused(us, standby, "jobs")
+
+
+def test_neither_a_promotion_nor_a_restore_resumes_the_settings_of_an_operator(regions, tmp_path):
+    eu, us = regions
+    eu.run("stream create payments")
+    with close(eu, tmp_path) as admin, close(us, tmp_path):
+        eu.run(f"user create op --role operator --read payments --key-out {tmp_path}/op")
+        eu.run("grant op manage,read,publish copy")
+        with Client(eu.address, key_file=tmp_path / "op") as operator:
+            operator.create_stream("copy", sources=[Source("payments")], allow_schedules=True)
+            operator.publish("copy.schedule", every=1, target="copy.ticks")
+        eu.run(f"backup run nightly --to {tmp_path}/backup")
+        eu.run("revoke op read payments")
+        admin.publish("payments", "hidden")
+
+        eu.run(f"backup restore copy --from {tmp_path}/backup --as restored")
+        eu.run("stream edit restored --source payments --allow-schedules")
+        assert "op owns source payments; PAUSED" in eu.run("stream info restored")
+        eventually(lambda: "the schedule copy.schedule of stream restored is paused" in health(eu))
+        assert "hidden" not in payloads(admin, "restored")
+
+        eventually(lambda: "eu/op owns source" in us.run("stream info copy", succeeds=None))
+        us.run("mirror promote copy --yes")
+        eventually(lambda: 'owner "eu/op"' in health(us))
+
+
+def test_a_removed_owner_stays_paused_after_a_restore_and_an_immediate_promotion(regions, tmp_path):
+    eu, us = regions
+    eu.run("stream create payments")
+    with close(eu, tmp_path) as admin, close(us, tmp_path) as standby:
+        eu.run(f"user create op --role admin --key-out {tmp_path}/op")
+        with Client(eu.address, key_file=tmp_path / "op") as operator:
+            operator.create_stream("copy", sources=[Source("payments")])
+        eventually(lambda: "owns source" in us.run("stream info copy", succeeds=None))
+        eu.run("user rm op --yes")
+        standby.promote_mirror("copy")
+        assert "eu/op owns source" in us.run("stream info copy")
+
+        eu.run(f"user create gone --role admin --key-out {tmp_path}/gone")
+        with Client(eu.address, key_file=tmp_path / "gone") as operator:
+            operator.create_stream("other", sources=[Source("payments")])
+        eu.run("user rm gone --yes")
+        admin.publish("payments", "hidden")
+        eu.run(f"backup run nightly --to {tmp_path}/backup")
+        eu.run(f"backup restore other --from {tmp_path}/backup --as restored --keep-settings")
+        assert "gone owns source payments; PAUSED" in eu.run("stream info restored")
+        assert payloads(admin, "restored") == payloads(standby, "copy") == []

@@ -48,9 +48,15 @@ def outage(deployment):
     return eu, us
 
 
-def test_a_mirror_keeps_the_lost_messages_apart(outage):
+def test_a_mirror_keeps_the_lost_messages_apart(deployment, outage):
     eu, us = outage
-    eu.run("cluster recover --lost eu2,eu3 --yes")
+    recover = "cluster recover --lost eu2,eu3 --yes"
+    deployment.cut(eu, us)
+    assert "cannot check whether cluster us has later messages" in eu.run(recover, succeeds=False)
+    deployment.heal(eu, us)
+    eventually(lambda: "cluster us up to 2" in eu.run("cluster recover --lost eu2,eu3 --dry-run"))
+    assert "cluster us has later messages of orders; " in eu.run(recover, succeeds=False)
+    eu.run(f"{recover} --ignore-copies")
     for name in ("orders", "quiet"):
         assert eu.client.publish(name, "new").sequence == GAP + 2
     eventually(lambda: us.payloads("quiet") == ["kept", "new"])
@@ -115,6 +121,55 @@ def test_a_promoted_mirror_has_the_higher_tokens_even_if_the_survivor_missed_its
     us.run("mirror promote KV_locks --force --yes")
     with us.client.bucket("locks").lock("other") as lock:
         assert lock.token > recovered
+
+
+def token(region, name="job"):
+    with region.client.bucket("locks").lock(name) as lock:
+        return lock.token
+
+
+def test_tokens_rise_after_a_lost_recreation_although_the_cluster_has_a_gateway(deployment):
+    eu = deployment.add("eu", nodes=3)
+    eu.client.create_bucket("locks", replicas=3)
+    cli(eu.nodes[0].address, "sub", "KV_locks", "--no-learn")
+    with missed_by_survivor(eu):
+        eu.run("stream rm KV_locks --now --yes")
+        eu.run("kv create locks")
+        lost = int(eu.run("lock job --bucket locks -- printenv MAINSTEM_LOCK_TOKEN").split()[0])
+    eu.run("cluster recover --lost eu2,eu3 --yes")
+    assert token(eu) > lost
+
+
+def test_tokens_rise_in_a_removed_bucket_whose_replica_has_survived(deployment):
+    eu = deployment.add("eu", nodes=3)
+    eu.run("kv create locks --replicas 1")
+    [shard] = json.loads(eu.run("stream info KV_locks --json"))["shards"]
+    eu.nodes.sort(key=lambda node: node.folder.name != shard["replicas"][0]["node_name"])
+    lost = ",".join(node.folder.name for node in eu.nodes[1:])
+    cli(eu.nodes[0].address, "stream", "rm", "KV_locks", "--yes", "--no-learn")
+    with missed_by_survivor(eu):
+        eventually(lambda: "error" not in eu.run("kv create locks --replicas 2", succeeds=None))
+        before = int(eu.run("lock job --bucket locks -- printenv MAINSTEM_LOCK_TOKEN").split()[0])
+    eu.run(f"cluster recover --lost {lost} --yes")
+    eu.run("stream undelete KV_locks")
+    assert token(eu) > before
+
+
+def test_a_promoted_mirror_continues_above_the_tokens_of_a_later_recovery(deployment):
+    eu, us = deployment.add("eu", nodes=3), deployment.add("us")
+    us.protect(eu)
+    eu.client.create_bucket("locks", replicas=3)
+    us.wait_for_mirror("KV_locks")
+    cli(eu.nodes[0].address, "sub", "KV_locks", "--no-learn")
+    eu.kill()
+    us.run("mirror promote KV_locks --force --yes")
+    us.kill()
+    del eu.nodes[1:]
+    eu.start()
+    eu.run("cluster recover --lost eu2,eu3 --yes --ignore-copies")
+    recovered = token(eu)
+    us.start()
+    eventually(lambda: token(us, "other") > recovered)
 
 
 def test_a_missed_failback_names_the_command_that_restores_a_writer(deployment):

@@ -8,6 +8,7 @@ import time
 import pytest
 
 from deployment import create_stream, eventually, wait_for_settings
+from mainstem import MainstemError
 from servers import cli, program
 
 LIMITS = {"local_bytes": 100_000, "local_age": 3600}
@@ -192,3 +193,29 @@ def test_the_tier_keeps_two_mirrors_of_a_stream_apart(deployment, tmp_path):
         eventually(lambda: " 0 B local" in us.run("stream info events"))
         us.run("stream rm events --now --yes")
     assert "2 streams named" in us.run("cluster tier restore events --of-cluster us --as copy", succeeds=False)
+
+
+def test_a_changed_declaration_is_applied_after_a_restore_and_a_promotion(deployment, regions, tmp_path):
+    def limit(region, declared, name="s"):
+        return region.client.ensure_stream(name, max_messages=declared).proto.spec.limits.max_messages
+
+    eu, us = regions
+    limit(eu, 3)
+    eu.client.update_stream("s", max_messages=5)
+    eventually(lambda: any(stream.proto.declared_settings for stream in us.client.streams()))
+    eventually(lambda: limit(us, 3) == 5)
+    deployment.cut(eu, us)
+    with pytest.raises(MainstemError):
+        us.client.ensure_stream("s", max_messages=1000)
+    deployment.heal(eu, us)
+    eventually(lambda: "error" not in us.run("mirror promote s --yes", succeeds=None))
+    assert limit(us, 1000) == 1000
+
+    eu.client.ensure_stream("r", max_messages=3)
+    eu.client.update_stream("r", max_messages=5)
+    eu.run(f"backup run nightly --to {tmp_path}/backup")
+    eu.run("stream rm r --now --yes")
+    eu.run(f"backup restore r --from {tmp_path}/backup")
+    assert (limit(eu, 3, "r"), limit(eu, 1000, "r")) == (5, 1000)
+    eu.run(f"backup restore r --from {tmp_path}/backup --as renamed")
+    assert limit(eu, 1000, "renamed") == 1000

@@ -1,6 +1,10 @@
 """Streams that copy work queues and interest streams, and sources that delete messages too early."""
 
+import json
+import re
+
 from deployment import create_stream, eventually
+from mainstem import Source
 
 JOBS = [f"job{index}" for index in range(20)]
 
@@ -101,3 +105,41 @@ def test_a_message_that_a_copy_skips_fails_health(deployment):
     publish(eu, "clicks", ["x" * 500, "small"])
     eventually(lambda: eu.payloads("archive") == ["small"])
     eventually(lambda: "has skipped up to 1 messages" in eu.run("cluster health", succeeds=None))
+
+
+def test_a_restored_queue_keeps_finished_jobs_for_its_former_copies(deployment, tmp_path):
+    eu, us = deployment.add("eu"), deployment.add("us")
+    eu.client.create_stream("jobs", retention="work-queue")
+    eu.client.create_consumer("jobs", "workers")
+    for copy in ("archive", "abandoned"):
+        us.run(f"stream create {copy} --source eu:jobs")
+    us.run("gateway pause eu")
+    publish(eu, "jobs")
+    assert eu.finish_jobs("jobs", "workers", len(JOBS)) == JOBS
+    eu.run(f"backup run nightly --to {tmp_path}/backup")
+    eu.run("stream rm jobs --now --yes")
+    assert "mainstem stream release jobs" in eu.run(f"backup restore jobs --from {tmp_path}/backup")
+    eu.run("stream create unrelated --source jobs")
+    publish(eu, "jobs", ["new"])
+    assert eu.finish_jobs("jobs", "workers", 1) == ["new"]
+
+    us.run("stream rm abandoned --yes")
+    us.run("gateway resume eu")
+    eventually(lambda: us.payloads("archive") == [*JOBS, "new"])
+    eventually(lambda: re.search(r"retained for +abandoned from before", eu.run("stream info jobs")))
+    assert json.loads(eu.run("stream info jobs --format json"))["awaited_copies"] == ["abandoned"]
+    assert "--yes" in eu.run("stream release jobs", succeeds=False)
+    assert eu.payloads("jobs") == [*JOBS, "new"]
+    eu.run("stream release jobs --yes")
+    eventually(lambda: is_empty(eu, "jobs"))
+
+
+def test_a_copied_message_does_not_cancel_a_schedule(deployment):
+    eu = deployment.add("eu")
+    eu.run("stream create events")
+    eu.client.create_stream(
+        "jobs", allow_schedules=True, sources=[Source("events", filter="events.a", subject="jobs.timer")]
+    )
+    eu.client.publish("jobs.timer", "tick", delay=2, target="jobs.ticks")
+    eu.client.publish("events.a", "copied")
+    eventually(lambda: sorted(eu.payloads("jobs")) == ["copied", "tick"] and eu.client.subjects("jobs", "jobs.ticks"))

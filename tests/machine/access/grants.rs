@@ -117,7 +117,7 @@ fn suggested_commands_are_quoted_for_a_shell() {
     };
     assert_eq!(
         command("eu/billing", true, hostile),
-        r"mainstem grant eu/billing publish,read --subject 'a.$(id)'\'';.>' --subject='-b\,c' --namespace shop -- '-x*'"
+        r#"mainstem grant eu/billing publish,read --subject 'a.$(id)'"';.>" --subject="-b\\,c" --namespace shop -- '-x*'"#
     );
     assert_eq!(
         command("anonymous", false, grant(&[Operate], "*", &[">"])),

@@ -2,6 +2,7 @@
 
 mod directory;
 mod membership;
+mod migrate;
 mod node_removal;
 mod pools;
 mod recovery;

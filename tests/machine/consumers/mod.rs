@@ -164,7 +164,7 @@ fn run_history(seed: u64, retention: RetentionPolicy, restarts: bool) -> Vec<Str
             max_ack_pending: max_pending,
             ..spec(&format!("c{id}"))
         };
-        assert_eq!(replica.set(id, 1, 1, spec), GroupOutcome::ConsumerSet(Ok(())));
+        assert!(matches!(replica.set(id, 1, 1, spec), GroupOutcome::ConsumerSet(Ok(_))));
         models.push(Model {
             id,
             max_deliver,
@@ -418,11 +418,14 @@ fn first_shard_rejects_conflicting_consumers() {
         shard_id: SHARD.get(),
         consumer: 1,
     });
-    assert_eq!(
+    assert!(matches!(
         replica.apply(remove.clone()),
-        GroupOutcome::ConsumerRemoved { existed: true }
-    );
-    assert_eq!(replica.apply(remove), GroupOutcome::ConsumerRemoved { existed: false });
+        GroupOutcome::ConsumerRemoved { existed: true, .. }
+    ));
+    assert!(matches!(
+        replica.apply(remove),
+        GroupOutcome::ConsumerRemoved { existed: false, .. }
+    ));
     replica.restart();
     assert_eq!(replica.shard().consumers().count(), 1);
     assert_eq!(replica.shard().floor(), Sequence::FIRST);

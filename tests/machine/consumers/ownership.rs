@@ -261,7 +261,7 @@ fn late_command_does_not_replace_same_named_consumer() {
         shard_index: 1,
         ..pb::ShardConfig::default()
     });
-    let mut is_accepted = |command| matches!(replica.apply(command), GroupOutcome::ConsumerSet(Ok(())));
+    let mut is_accepted = |command| matches!(replica.apply(command), GroupOutcome::ConsumerSet(Ok(_)));
     assert!(is_accepted(set(2, 0, 0)));
     assert!(
         !is_accepted(set(1, 0, 0)),

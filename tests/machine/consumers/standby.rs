@@ -77,6 +77,7 @@ fn import(replica: &mut Replica, parts: &[pb::ConsumerCheckpoint]) -> pb::Consum
     import_changes(
         replica,
         pb::ConsumerChanges {
+            version: None,
             existing: None,
             checkpoints,
             settings_only: false,
@@ -89,6 +90,7 @@ fn import_list(replica: &mut Replica, ids: &[u64]) {
     import_changes(
         replica,
         pb::ConsumerChanges {
+            version: None,
             existing,
             checkpoints: vec![],
             settings_only: false,
@@ -200,7 +202,10 @@ fn standby_consumer_rejects_changes_until_the_shard_writes_again() {
         assert_eq!(replica.apply(op), GroupOutcome::Standby);
     }
     assert_eq!(replica.set(1, 2, 1, spec("c")), GroupOutcome::Standby);
-    assert_eq!(replica.set(1, 1, 1, spec("c")), GroupOutcome::ConsumerSet(Ok(())));
+    assert!(matches!(
+        replica.set(1, 1, 1, spec("c")),
+        GroupOutcome::ConsumerSet(Ok(_))
+    ));
     assert_eq!(digest(&replica), before);
 
     // The promotion is aborted. The client still holds its messages and can acknowledge them.
@@ -318,7 +323,10 @@ fn former_writer_takes_its_consumers_from_the_new_writer() {
     );
     promote(&mut former);
     assert_eq!(take(&mut former, NOW, 9), [1, 2, 3, 4, 5]);
-    assert_eq!(former.set(2, 2, 1, spec("removed")), GroupOutcome::ConsumerSet(Ok(())));
+    assert!(matches!(
+        former.set(2, 2, 1, spec("removed")),
+        GroupOutcome::ConsumerSet(Ok(_))
+    ));
 }
 
 #[test]

@@ -107,6 +107,7 @@ fn kafka_group_has_an_offset_while_its_position_is_withheld() {
 
     let (mut mirror, _) = mirrored_bucket();
     mirror.import_consumers(pb::ConsumerChanges {
+        version: None,
         checkpoints: origin.machine.consumer(1).unwrap().checkpoint(),
         settings_only: true,
         existing: None,
@@ -147,6 +148,7 @@ fn replay_reaches_a_consumer_whose_position_is_withheld() {
         };
         origin.apply(|m, v, s| m.apply_consume(v, s, FEATURE_LEVEL, &consume).unwrap());
         mirror.import_consumers(pb::ConsumerChanges {
+            version: None,
             checkpoints: origin.machine.consumer(1).unwrap().checkpoint(),
             settings_only,
             existing: None,
@@ -201,6 +203,7 @@ fn revision_of_a_replay_arrives_with_the_last_part_of_its_checkpoint() {
         mirror.mirror(&origin.part(Sequence::FIRST, 1));
         let mut import = |checkpoints, settings_only| {
             mirror.import_consumers(pb::ConsumerChanges {
+                version: None,
                 checkpoints,
                 settings_only,
                 existing: None,
@@ -245,7 +248,7 @@ fn size_limit_of_a_promoted_work_queue_waits_for_the_first_shard() {
     mirror.publish(3, vec![item(&[None], None)]);
     mirror.expire(3);
     assert_eq!(Vec::from_iter(mirror.contents().into_keys()), [1, 2, 3, 4]);
-    mirror.reconcile(&mirror.statuses());
+    mirror.complete();
     mirror.expire(3);
     assert_eq!(Vec::from_iter(mirror.contents().into_keys()), [1, 4]);
 }
@@ -280,7 +283,7 @@ fn unwanted_messages_displace_nothing_while_an_interest_stream_waits_for_the_fir
     publish(&mut shard);
     publish(&mut shard);
     shard.expire(1);
-    shard.reconcile(&shard.statuses());
+    shard.complete();
     publish(&mut shard);
     shard.expire(1);
     assert_eq!(Vec::from_iter(shard.contents().into_keys()), [1, 4, 7]);
@@ -407,6 +410,7 @@ fn replay_resets_the_attempts_of_a_message_that_died_during_a_lag() {
         };
         origin.apply(|m, v, s| m.apply_consume(v, s, FEATURE_LEVEL, &consume).unwrap());
         mirror.import_consumers(pb::ConsumerChanges {
+            version: None,
             checkpoints: origin.machine.consumer(1).unwrap().checkpoint(),
             settings_only,
             existing: None,

@@ -63,11 +63,11 @@ impl ExportSource for Copy {
         SHARD
     }
 
-    async fn pin(&self) -> Result<Option<pb::ExportSnapshot>, ReadError> {
-        Ok(Some(pb::ExportSnapshot::default()))
+    async fn pin(&self) -> Result<pb::ExportSnapshot, ReadError> {
+        Ok(pb::ExportSnapshot::default())
     }
 
-    async fn read(&self, _: Option<pb::ExportSnapshot>, part: Option<Part>) -> Result<pb::ShardExcerpt, ReadError> {
+    async fn read(&self, _: pb::ExportSnapshot, part: Option<Part>) -> Result<pb::ShardExcerpt, ReadError> {
         read_excerpt(&*self.store.0.borrow(), part)
     }
 }

@@ -83,7 +83,6 @@ impl Model {
     }
 
     pub fn check_deliveries(&self, promoted: &mut Copy, contents: &Contents, time_us: u64) {
-        let shard = promoted.machine.config().shard_index as usize;
         for status in promoted.statuses() {
             let consumer = status.consumer.id;
             let mut delivered = promoted.fetch(consumer, 1_000, time_us + LATER_US);
@@ -92,7 +91,7 @@ impl Model {
                 delivered.extend(promoted.fetch(consumer, 1_000, time_us + LATER_US + 1));
             }
             for sequence in contents.keys().filter(|sequence| !delivered.contains(sequence)) {
-                let is_done = self.may_skip(&status.consumer, shard, *sequence);
+                let is_done = self.may_skip(&status.consumer, *sequence);
                 assert!(is_done, "a message is not delivered: {sequence} to consumer {consumer}");
             }
         }

@@ -33,22 +33,18 @@ impl World {
             record.reset_revision = record.revision;
         }
         trace!("edit {record:?}");
-        for copy in &shards {
-            copy.borrow_mut().set_consumer(record.clone());
-        }
+        self.store_consumer(&record);
     }
 
-    /// Raises the first shard's revisions to those that the reconciliation has given the other shard.
-    pub fn raise_revisions(&self) {
-        let [first, other] = &self.writer().shards;
-        let pairs = first.borrow().statuses().into_iter().zip(other.borrow().statuses());
-        for (own, theirs) in pairs {
-            for revision in own.consumer.revision + 1..=theirs.consumer.revision {
-                first.borrow_mut().set_consumer(pb::ConsumerRecord {
-                    revision,
-                    ..own.consumer.clone()
-                });
-            }
+    /// Commits a record in the writer's first shard, and passes it to the others.
+    pub fn store_consumer(&mut self, record: &pb::ConsumerRecord) {
+        let shards = self.writer().shards[..self.shards_in(self.writer())].to_vec();
+        let step = shards[0].borrow_mut().set_consumer(record.clone());
+        for other in &shards[1..] {
+            other.borrow_mut().follow(&shards[0].borrow(), step, Some(record), None);
+        }
+        for (shard, model) in self.models.iter_mut().enumerate() {
+            model.note_start(record, shard);
         }
     }
 }

@@ -17,15 +17,17 @@ macro_rules! trace {
 mod backlog;
 mod backup;
 mod checks;
+mod consumer_histories;
 mod edits;
 mod expiry;
 mod import;
 mod link;
 mod model;
-mod recovered_consumers;
 mod schedules;
+mod sets;
 mod shard;
 pub mod tier;
+mod unversioned_consumers;
 mod workload;
 mod world;
 

@@ -53,10 +53,18 @@ pub struct Model {
     acks: BTreeSet<(u64, u64)>,
     /// Pairs of the token of a filter edit and a sequence that its filters have skipped.
     unmatched: BTreeSet<(u64, u64)>,
+    /// The start of each creation and reset, by `start_key`. Only the first shard's records have it.
+    starts: BTreeMap<(u64, u64), u64>,
     /// The messages that a former writer had deleted. A third region can have a checkpoint that has passed them.
     deleted_earlier: BTreeSet<u64>,
     /// Set once the stream has had an age limit. A mirror may delete the messages up to this time without their replacements.
     pub expired_until_us: Option<u64>,
+}
+
+/// Returns the consumer's ID, and the token of its last reset or 0.
+fn start_key(record: &pb::ConsumerRecord) -> (u64, u64) {
+    let reset = record.edit_at(record.reset_revision);
+    (record.id, reset.map_or(0, |reset| reset.token))
 }
 
 impl Model {
@@ -146,12 +154,21 @@ impl Model {
         }
     }
 
+    pub fn note_start(&mut self, record: &pb::ConsumerRecord, shard: usize) {
+        if let Some(start) = record.starts.get(shard) {
+            self.starts.entry(start_key(record)).or_insert(*start);
+        }
+    }
+
     /// Returns whether a writer has ever relieved a consumer of a message. Only the edits in its record count.
-    pub fn may_skip(&self, consumer: &pb::ConsumerRecord, shard: usize, sequence: u64) -> bool {
+    pub fn may_skip(&self, consumer: &pb::ConsumerRecord, sequence: u64) -> bool {
         let has_skipped = |edit: &pb::ConsumerEdit| self.unmatched.contains(&(edit.token, sequence));
         self.acks.contains(&(consumer.id, sequence))
             || consumer.edits.iter().any(has_skipped)
-            || consumer.starts.get(shard).is_some_and(|start| sequence < *start)
+            || self
+                .starts
+                .get(&start_key(consumer))
+                .is_some_and(|start| sequence < *start)
             || self.messages[&sequence].fate != Fate::Retained
             || self.deleted_earlier.contains(&sequence)
     }
@@ -160,6 +177,7 @@ impl Model {
     pub fn add_lost(&mut self, lost: &Self) {
         self.acks.extend(&lost.acks);
         self.unmatched.extend(&lost.unmatched);
+        self.starts.extend(&lost.starts);
         let deleted = lost
             .messages
             .iter()

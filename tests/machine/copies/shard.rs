@@ -145,18 +145,6 @@ impl Copy {
         summary
     }
 
-    pub fn set_consumer(&mut self, record: pb::ConsumerRecord) {
-        let shard = self.machine.config().shard_index as usize;
-        let set = pb::SetConsumer {
-            next: record.starts.get(shard).copied().unwrap_or(1),
-            replaces: record.id,
-            consumer: Some(record),
-            undoes_lost_changes: true,
-            ..Default::default()
-        };
-        self.apply(|m, v, s| m.apply_set_consumer(v, s, &set).unwrap().unwrap());
-    }
-
     pub fn import_consumers_of(&mut self, origin: &Self) {
         let changes = pb::ConsumerChanges {
             existing: Some(pb::ConsumerIds {
@@ -167,6 +155,7 @@ impl Copy {
                 .consumers()
                 .flat_map(|(_, state)| state.checkpoint())
                 .collect(),
+            version: origin.machine.consumer_set().versions.unwrap().writer,
             // The feed withholds positions that may have passed messages whose replacements are missing.
             settings_only: self.machine.confirmations().complete_tail
                 < origin.machine.tail().min(origin.machine.confirmations().replaced_below),
@@ -181,29 +170,6 @@ impl Copy {
         };
         let imported = self.apply(|machine, _, sink| machine.apply_import_consumers(sink, FEATURE_LEVEL, &import));
         assert_eq!(imported.status(), pb::ImportStatus::Stored);
-    }
-
-    /// Adopts the consumers of the stream's first shard, as the reconciliation after a forced promotion does.
-    pub fn reconcile(&mut self, first: &[Arc<ConsumerStatus>]) {
-        let mut own = self.consumer_ids();
-        for status in first {
-            let mut record = status.consumer.clone();
-            if let Some(own) = self.machine.consumer(record.id).map(|own| own.consumer())
-                && own.revision > record.revision
-            {
-                record.revision = own.revision + 1;
-            }
-            self.set_consumer(record);
-            own.retain(|id| *id != status.consumer.id);
-        }
-        for id in own {
-            self.apply(|m, v, s| m.apply_remove_consumer(v, s, id).unwrap());
-        }
-        let complete = pb::SetConsumer {
-            complete_at_revision: self.machine.revision().get(),
-            ..Default::default()
-        };
-        self.apply(|m, v, s| m.apply_set_consumer(v, s, &complete).unwrap().unwrap());
     }
 
     /// Claims up to `max` sequences for a new session.

@@ -206,7 +206,7 @@ impl World {
         let mut copy = copy.borrow_mut();
         if self.kind == Kind::Growing && shard > 0 {
             // An added shard receives the consumers when they are first used there.
-            copy.reconcile(&self.writer().shards[0].borrow().statuses());
+            copy.adopt(&self.writer().shards[0].borrow());
         }
         let Some(&consumer) = copy.consumer_ids().choose(&mut self.rng) else {
             drop(copy);
@@ -239,9 +239,7 @@ impl World {
             }),
             ..Default::default()
         };
-        for copy in shards {
-            copy.borrow_mut().set_consumer(record.clone());
-        }
+        self.store_consumer(&record);
     }
 
     fn edit(&mut self) {

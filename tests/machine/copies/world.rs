@@ -56,6 +56,7 @@ pub fn writer_config(stream: &StreamView, shard: usize, epoch: u64) -> pb::Shard
     pb::ShardConfig {
         follows: false,
         epoch_mark: epoch,
+        epoch_number: epoch,
         awaits_consumers: epoch > 0,
         ..mirror_config(stream, shard)
     }
@@ -118,7 +119,9 @@ impl Region {
         let mut copy = self.shards[shard].borrow().snapshot();
         copy.configure(writer_config(&self.stream, shard, epoch));
         if shard > 0 {
-            copy.reconcile(&self.shards[0].borrow().statuses());
+            let mut first = self.shards[0].borrow().snapshot();
+            first.configure(writer_config(&self.stream, 0, epoch));
+            copy.adopt(&first);
         }
         // This finishes the promotion's scans, but lets no time pass.
         copy.expire(0);
@@ -439,22 +442,21 @@ impl World {
     }
 
     /// Continues each shard of the writer from an earlier state.
-    fn recover(&mut self, survivors: [(Copy, Model); SHARDS]) {
+    fn recover(&mut self, mut survivors: [(Copy, Model); SHARDS]) {
         trace!("recovery");
         self.epoch += 1;
-        for (shard, (mut copy, mut model)) in survivors.into_iter().enumerate() {
-            let writer = &self.regions[WRITER];
+        let writer = &self.regions[WRITER];
+        for (shard, (copy, _)) in survivors.iter_mut().enumerate() {
             copy.configure(pb::ShardConfig {
                 skipped_min: SKIPPED_MIN,
                 recovery_mark: self.epoch,
                 ..writer_config(&writer.stream, shard, self.epoch)
             });
-            let first = if shard > 0 {
-                writer.shards[0].borrow().statuses()
-            } else {
-                copy.statuses()
-            };
-            copy.reconcile(&first);
+        }
+        let [(first, _), (other, _)] = &mut survivors;
+        first.collect(&[other], writer.stream.spec.original_shards());
+        other.adopt(first);
+        for (shard, (mut copy, mut model)) in survivors.into_iter().enumerate() {
             copy.expire(0);
             let lost_tail = writer.shards[shard].borrow().machine.tail();
             assert!(copy.machine.tail() >= lost_tail, "a lost sequence is used again");
@@ -467,7 +469,6 @@ impl World {
     }
 
     fn begin_epoch(&mut self) {
-        self.raise_revisions();
         self.confirmed = [0; SHARDS];
         self.interest = Default::default();
         self.configure_writer();

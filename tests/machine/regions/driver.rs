@@ -49,7 +49,6 @@ impl World {
             is_removed: false,
             is_rescued: false,
             is_leader: true,
-            mirrors_consumers: false,
             may_take_over: &|other| other != CLUSTERS[at],
         };
         match cluster.node.machine.step(&context, event) {
@@ -178,7 +177,7 @@ impl World {
         }
         if let Some(copy) = self.apply_change(change, &self.clusters[at].copy()) {
             match change {
-                Change::Seal { .. } => self.saw("sealed"),
+                Change::Seal(_) => self.saw("sealed"),
                 Change::Grant(candidate) => {
                     self.ledger.grant(candidate.mark);
                     self.saw("granted");
@@ -187,7 +186,7 @@ impl World {
                 Change::Accept(_) => self.saw("handed over"),
                 Change::Cancel { .. } => self.saw("cancelled"),
                 Change::Adopt { .. } if copy.role() == CopyRole::Fenced => self.saw("fenced"),
-                Change::Adopt { .. } => {}
+                Change::Adopt { .. } | Change::RaiseTokens { .. } => {}
             }
             self.change(at, copy);
         }

@@ -39,7 +39,7 @@ async fn subject_per_shard(api: &Api) -> [String; 2] {
 /// the first part is not stored either.
 #[tokio::test(flavor = "multi_thread")]
 async fn multi_shard_publish_is_rejected_before_any_part_is_stored() {
-    const PUBLISH_USED: &str = "base_budget_used_bytes{budget=\"publish\"}";
+    const PUBLISH_USED: &str = "mainstem_base_budget_used_bytes{budget=\"publish\"}";
     let node = Node::start(Options::faulty().flag("--publish-memory", "16MiB")).await;
     let api = node.api().await;
     api.create_simple("s", 2).await;
@@ -208,7 +208,7 @@ async fn read_whole(node: &Node, messages: u64) -> Duration {
 /// session would hold about 50 MiB, or 1.2 GiB in total.
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_clients_cannot_exhaust_server_memory() {
-    const READ_USED: &str = "base_budget_used_bytes{budget=\"read\"}";
+    const READ_USED: &str = "mainstem_base_budget_used_bytes{budget=\"read\"}";
     const READERS: usize = 24;
     const GROWTH_MAX: u64 = 400 << 20;
     let options = Options::plain()
@@ -299,7 +299,7 @@ async fn idle_clients_cannot_exhaust_server_memory() {
     publishers.shutdown_background();
     until("the memory is released", async || node.metric(READ_USED).await == 0.0).await;
     for kind in ["read", "publish"] {
-        let open = format!("api_open_sessions{{kind=\"{kind}\"}}");
+        let open = format!("mainstem_api_open_sessions{{kind=\"{kind}\"}}");
         until("the sessions are gone", async || node.metric(&open).await == 0.0).await;
     }
 }
@@ -307,7 +307,7 @@ async fn idle_clients_cannot_exhaust_server_memory() {
 /// Unary reads also hold memory until their response is sent, and are rejected if none is available.
 #[tokio::test(flavor = "multi_thread")]
 async fn unary_reads_are_bounded_by_read_memory() {
-    const READ_USED: &str = "base_budget_used_bytes{budget=\"read\"}";
+    const READ_USED: &str = "mainstem_base_budget_used_bytes{budget=\"read\"}";
     let node = Node::start(Options::plain().flag("--read-memory", "16MiB")).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;

@@ -70,7 +70,7 @@ async fn small_batches_of_many_keys_are_spread_over_entries() {
     const BATCHES: u32 = 40;
     let node = node_with_bucket().await;
     let mut session = node.api().await.session_on("s").await.unwrap();
-    let entries = node.metric("broker_entry_items_count").await;
+    let entries = node.metric("mainstem_broker_entry_items_count").await;
     let batch = |number: u32| {
         let record = |key| Record::new(&format!("s.{number}.{key}"), "");
         v1::PublishBatch {
@@ -87,7 +87,7 @@ async fn small_batches_of_many_keys_are_spread_over_entries() {
         let frame = session.next().await.unwrap();
         assert_matches!(frame, Some(v1::publish_session_response::Frame::Ack(_)));
     }
-    let entries = node.metric("broker_entry_items_count").await - entries;
+    let entries = node.metric("mainstem_broker_entry_items_count").await - entries;
     let batches_per_entry = ENTRY_WORK_MAX.div_ceil(KEYS * 11);
     assert!(entries as u32 >= BATCHES / batches_per_entry, "{entries} entries");
 }

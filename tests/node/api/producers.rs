@@ -6,7 +6,7 @@ use crate::harness::api::{Api, Failure, Session};
 use crate::harness::batch::{Codec, Record, encode};
 use crate::harness::{Node, Options, until};
 
-const ENTRIES: &str = "broker_entry_items_count";
+const ENTRIES: &str = "mainstem_broker_entry_items_count";
 
 fn batch(payload: &str) -> Vec<u8> {
     encode(&[Record::new("s", payload.as_bytes().to_vec())], Codec::None).to_vec()

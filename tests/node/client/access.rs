@@ -260,15 +260,15 @@ async fn servers_of_another_cluster_are_skipped() {
     let admin = close(&home).await;
     admin.create_stream(StreamConfig::new("s").build()).await.unwrap();
     let mut config = ClientConfig::new([home.client_addr(), other.client_addr()]);
-    config.retry_for = Duration::from_secs(1);
+    config.retry_for = Duration::from_secs(30);
     let key = create_app(&admin, ">").await;
     let client = Client::new(config).unwrap().with_key(key.clone()).unwrap();
     client.who_am_i().await.unwrap();
 
     home.set_client_listen(&home.client_addr());
     home.kill9().await;
-    let error = client.who_am_i().await.unwrap_err();
-    assert!(!error.is_access_denied(), "{error}");
+    let response = tokio::time::timeout(Duration::from_secs(1), client.who_am_i()).await;
+    assert!(response.is_err(), "the call waits for its own cluster: {response:?}");
     let restart = async {
         home.launch();
         home.ready().await;

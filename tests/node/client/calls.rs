@@ -236,7 +236,7 @@ async fn a_read_session_stays_open_on_request_until_the_client_closes_it() {
 
 #[tokio::test]
 async fn test_server_is_private_and_stops_when_dropped() {
-    use mainstem::client::current::TestServer;
+    use mainstem::client::TestServer;
     let program = env!("CARGO_BIN_EXE_mainstem");
     let [first, second] = [(); 2].map(|()| TestServer::start_with(program, &[]).unwrap());
     first
@@ -255,4 +255,16 @@ async fn test_server_is_private_and_stops_when_dropped() {
     assert_matches!(read, Ok(0) | Err(std::io::ErrorKind::ConnectionReset));
     let error = TestServer::start_with(program, &["--no-such-flag"]).unwrap_err();
     assert!(error.to_string().contains("--no-such-flag"), "{error}");
+}
+
+/// The manual of the latest release imports from `current`.
+#[test]
+fn current_names_the_items_of_the_crate_root() {
+    use mainstem::client::current::{self, message, proto};
+
+    let config: current::StreamConfig = mainstem::client::StreamConfig::new("orders");
+    assert_eq!(
+        config.build().name,
+        message!(proto::StreamSpec { name: "orders".into() }).name
+    );
 }

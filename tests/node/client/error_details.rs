@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use mainstem::client::current::{Client, ClientError, ConsumerConfig, Sharing, StreamConfig};
+use mainstem::client::{Client, ClientError, ConsumerConfig, Sharing, StreamConfig};
 
 use crate::harness::{Node, Options};
 

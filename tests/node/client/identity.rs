@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstem::client::current::{Client, ClientConfig, Message, StreamConfig};
+use mainstem::client::{Client, ClientConfig, Message, StreamConfig};
 
 use crate::harness::{Node, Options};
 

@@ -1,7 +1,6 @@
-//! JetStream's settings as typed fields, beside clients that know them only as metadata.
+//! JetStream's settings as typed fields, and as the metadata in which they are stored.
 
-use mainstem::client::current::{Client, proto};
-use mainstem::client::{self as released, StreamConfig};
+use mainstem::client::{BucketSettings, Client, ConsumerConfig, StreamConfig, proto};
 
 use crate::harness::{Node, Options};
 
@@ -30,19 +29,19 @@ fn mirror_of_orders() -> proto::StreamSpec {
 }
 
 #[tokio::test]
-async fn released_client_keeps_typed_settings() {
+async fn typed_settings_and_metadata_are_equivalent() {
     let node = Node::start(Options::plain()).await;
     let client = Client::connect(&node.client_addr()).await.unwrap();
-    let old = released::Client::from(client.clone());
-    old.create_stream(StreamConfig::new("orders").build()).await.unwrap();
+    client.create_stream(StreamConfig::new("orders").build()).await.unwrap();
     let declared = mirror_of_orders();
     client.create_stream(declared.clone()).await.unwrap();
 
     let edit = StreamConfig::new("copy").description("edited");
-    let seen_by_old = old.edit_stream(edit).await.unwrap().spec.unwrap();
-    assert_eq!(seen_by_old.metadata["mainstem.jetstream.seq.:orders:"], "7");
+    let mut as_metadata = client.edit_stream(edit).await.unwrap().spec.unwrap();
+    (as_metadata.jetstream, as_metadata.republish) = (None, None);
+    assert_eq!(as_metadata.metadata["mainstem.jetstream.seq.:orders:"], "7");
     assert!(
-        old.create_stream(seen_by_old).await.unwrap().1,
+        client.create_stream(as_metadata).await.unwrap().1,
         "the declaration matches"
     );
 
@@ -73,6 +72,7 @@ async fn restore_keeps_typed_settings() {
         spec: Some(declared.clone()),
         restore_key: "run".into(),
         keep_settings: true,
+        original: None,
     };
     client.begin_restore(request).await.unwrap();
     let seen = client.get_stream("copy").await.unwrap().spec.unwrap();
@@ -84,8 +84,6 @@ async fn restore_keeps_typed_settings() {
 
 #[tokio::test]
 async fn declarations_keep_an_operators_edits() {
-    use mainstem::client::current::{BucketSettings, ConsumerConfig};
-
     let node = Node::start(Options::plain()).await;
     let client = Client::connect(&node.client_addr()).await.unwrap();
     let settings = || BucketSettings::new().history(2);

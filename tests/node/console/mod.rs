@@ -155,7 +155,10 @@ async fn create_consumer(api: &Api, stream: &str, consumer: &str, description: &
         description: description.into(),
         ..Default::default()
     };
-    let request = v1::CreateConsumerRequest { spec: Some(spec) };
+    let request = v1::CreateConsumerRequest {
+        spec: Some(spec),
+        ensure: false,
+    };
     api.consumers().create_consumer(request).await.unwrap();
 }
 

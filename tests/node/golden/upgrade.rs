@@ -1,9 +1,10 @@
-//! A data directory of an earlier release keeps its cluster version until the upgrade is finished.
+//! An old data directory is migrated at its start, and then keeps that cluster version until the upgrade is finished.
 
 use std::time::Duration;
 
 use mainstem::client::{Client, ClientConfig};
 use mainstem::machine::CLUSTER_VERSION;
+use mainstem::machine::migrate::MIGRATED_VERSION;
 use mainstem::wire::v1::{Upgrade, UpgradeAction};
 
 use super::data::unpack;
@@ -34,25 +35,31 @@ async fn standalone_node_keeps_its_version_until_the_delay_has_passed() {
     node.set_data(&data);
     node.restart().await;
     let pending = upgrade(&node).await;
-    assert_eq!((pending.cluster_version, pending.newest_version), (2, CLUSTER_VERSION));
+    assert_eq!(
+        (pending.cluster_version, pending.newest_version),
+        (MIGRATED_VERSION, CLUSTER_VERSION)
+    );
     // The node continues from the time of its data, once that is more than a week old.
     let now_us = node.api().await.info().await.unwrap().time_us;
     let hours = (pending.activates_us.unwrap() - now_us + HOUR_US / 2) / HOUR_US;
     assert_eq!(hours, 72);
-    let refused = node.cli_output("user create anna");
-    assert!(refused.contains("mainstem cluster upgrade"), "{refused}");
+    assert!(node.log().contains("migrated the cluster to cluster version 6"));
     let held = node.cli_output("cluster upgrade --hold");
-    assert!(held.contains("Cluster version 2 is active and held."), "{held}");
+    assert!(held.contains("Cluster version 6 is active and held."), "{held}");
 
     // Without a delay, a standalone node activates the next version before it is ready, unless the upgrade is held.
     node.options = golden().flag("--upgrade-delay", "0s");
     node.kill9().await;
     node.restart().await;
-    assert_eq!(version(&node).await, 2);
+    assert_eq!(version(&node).await, MIGRATED_VERSION);
     node.kill9().await;
     std::fs::write(data.join("upgrade-hold"), "damaged").unwrap();
     node.restart().await;
-    assert_eq!(version(&node).await, 2, "a damaged file may have been a hold");
+    assert_eq!(
+        version(&node).await,
+        MIGRATED_VERSION,
+        "a damaged file may have been a hold"
+    );
 
     let released = client(&node).update_upgrade(UpgradeAction::Release).await.unwrap();
     assert!(!released.held);
@@ -68,7 +75,10 @@ async fn finishing_activates_the_newest_version_and_ends_the_hold() {
     node.set_data(&data);
     node.restart().await;
     let held = client(&node).update_upgrade(UpgradeAction::Hold).await.unwrap();
-    assert_eq!((held.cluster_version, held.held, held.activates_us), (1, true, None));
+    assert_eq!(
+        (held.cluster_version, held.held, held.activates_us),
+        (MIGRATED_VERSION, true, None)
+    );
     let finished = format!("Cluster version {CLUSTER_VERSION} is active.\nNo upgrade is in progress.");
     // The second hold applies to the next upgrade.
     for _ in 0..2 {
@@ -89,7 +99,7 @@ async fn hold_survives_restarts_and_reaches_offline_nodes() {
     cluster.voters_are(3).await;
     let info = cluster[1].cli_output("cluster info");
     assert!(
-        info.contains("cluster version 2") && info.contains("cluster upgrade"),
+        info.contains("cluster version 6") && info.contains("cluster upgrade"),
         "{info}"
     );
 
@@ -101,11 +111,13 @@ async fn hold_survives_restarts_and_reaches_offline_nodes() {
     .await;
     let refused = cluster[1].cli_output("cluster upgrade --finish");
     assert!(refused.contains("node-3 does not respond"), "{refused}");
-    // An offline node is described by its catalog record. A released leader would activate any version that all records
-    // advertise.
+    // An offline node is described by its catalog record, which advertises only the active version.
     let nodes = upgrade(&cluster[0]).await.nodes;
     let offline = nodes.iter().find(|node| !node.live).unwrap();
-    assert_eq!((offline.name.as_str(), offline.cluster_version_max), ("node-3", 2));
+    assert_eq!(
+        (offline.name.as_str(), offline.cluster_version_max),
+        ("node-3", MIGRATED_VERSION)
+    );
 
     // Only the hold prevents activation now, and only one node still has it.
     for i in 0..2 {
@@ -126,7 +138,7 @@ async fn hold_survives_restarts_and_reaches_offline_nodes() {
     // The leader checks every 5 s whether activation is due.
     tokio::time::sleep(Duration::from_secs(6)).await;
     let held = upgrade(&cluster[2]).await;
-    assert_eq!((held.cluster_version, held.held), (2, true));
+    assert_eq!((held.cluster_version, held.held), (MIGRATED_VERSION, true));
 
     client(&cluster[2])
         .update_upgrade(UpgradeAction::Release)

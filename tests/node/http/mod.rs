@@ -4,7 +4,6 @@ mod clients;
 mod connect;
 mod guard;
 mod limits;
-mod released;
 mod routes;
 
 use serde_json::json;

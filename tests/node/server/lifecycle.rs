@@ -231,13 +231,13 @@ async fn serves_reports_and_stops_on_request() {
     let (code, metrics) = http(node.monitor, "/metrics").await;
     assert_eq!(code, 200);
     for line in [
-        "node_stored_streams 3",
-        "node_ready_state 1",
-        "base_budget_limit_bytes{budget=\"publish\"} 67108864",
-        "api_requests_total{method=\"ServerService/GetServerInfo\",code=\"OK\"}",
-        "# HELP node_alarm_state",
-        "node_alarm_state{alarm=\"disk_low\"} 0",
-        "api_request_duration_seconds_bucket{method=\"ServerService/GetServerInfo\",le=\"0.01\"}",
+        "mainstem_node_stored_streams 3",
+        "mainstem_node_ready_state 1",
+        "mainstem_base_budget_limit_bytes{budget=\"publish\"} 67108864",
+        "mainstem_api_requests_total{method=\"ServerService/GetServerInfo\",code=\"OK\"}",
+        "# HELP mainstem_node_alarm_state",
+        "mainstem_node_alarm_state{alarm=\"disk_low\"} 0",
+        "mainstem_api_request_duration_seconds_bucket{method=\"ServerService/GetServerInfo\",le=\"0.01\"}",
     ] {
         assert!(metrics.contains(line), "{line} is missing in\n{metrics}");
     }

@@ -63,33 +63,34 @@ async fn metrics_match_known_workload() {
     };
     assert!(api.publisher().publish(request).await.is_err());
 
-    let publishes =
-        |outcome: &str, reason: &str| format!("broker_publishes_total{{outcome=\"{outcome}\",reason=\"{reason}\"}}");
+    let publishes = |outcome: &str, reason: &str| {
+        format!("mainstem_broker_publishes_total{{outcome=\"{outcome}\",reason=\"{reason}\"}}")
+    };
     for (name, expected) in [
         (publishes("stored", "none"), 11.0),
         (publishes("duplicate", "none"), 1.0),
         (publishes("refused", "OUT_OF_ORDER"), 1.0),
         (publishes("refused", "BAD_PRODUCER_SEQUENCE"), 1.0),
         (publishes("refused", "EXPECTATION_FAILED"), 1.0),
-        ("broker_published_messages_total".into(), 201.0),
+        ("mainstem_broker_published_messages_total".into(), 201.0),
         // Counted for each batch that was submitted to a shard, regardless of its outcome.
-        ("broker_publish_duration_seconds_count".into(), 14.0),
-        ("broker_entry_items_sum".into(), 14.0),
-        ("api_open_sessions{kind=\"publish\"}".into(), 1.0),
-        ("api_open_sessions{kind=\"read\"}".into(), 0.0),
+        ("mainstem_broker_publish_duration_seconds_count".into(), 14.0),
+        ("mainstem_broker_entry_items_sum".into(), 14.0),
+        ("mainstem_api_open_sessions{kind=\"publish\"}".into(), 1.0),
+        ("mainstem_api_open_sessions{kind=\"read\"}".into(), 0.0),
     ] {
         assert_eq!(node.metric(&name).await, expected, "{name}");
     }
-    let published = node.metric("broker_published_bytes_total").await;
+    let published = node.metric("mainstem_broker_published_bytes_total").await;
     assert!(
         published > bytes as f64 && published < bytes as f64 + 1_000.0,
         "{published}"
     );
-    let entries = node.metric("broker_entry_bytes_count").await;
+    let entries = node.metric("mainstem_broker_entry_bytes_count").await;
     assert!((1.0..=14.0).contains(&entries), "{entries}");
-    let proposals = node.metric("raft_proposals_total").await;
+    let proposals = node.metric("mainstem_raft_proposals_total").await;
     assert!(proposals >= entries, "{proposals} proposals, {entries} entries");
-    assert!(node.metric("raft_apply_duration_seconds_count").await > 0.0);
+    assert!(node.metric("mainstem_raft_apply_duration_seconds_count").await > 0.0);
 
     // Read the whole stream twice in sessions, then one message with `Get` and ten with `Fetch`.
     for _ in 0..2 {
@@ -102,26 +103,26 @@ async fn metrics_match_known_workload() {
         ..Default::default()
     };
     api.reader().fetch(fetch).await.unwrap();
-    assert_eq!(node.metric("broker_read_messages_total").await, 411.0);
-    assert!(node.metric("broker_read_bytes_total").await > 2.0 * bytes as f64);
+    assert_eq!(node.metric("mainstem_broker_read_messages_total").await, 411.0);
+    assert!(node.metric("mainstem_broker_read_bytes_total").await > 2.0 * bytes as f64);
 
     until("the groups are counted", async || {
-        node.metric("raft_held_groups").await == 5.0
+        node.metric("mainstem_raft_held_groups").await == 5.0
     })
     .await;
     assert_eq!(
-        node.metric("raft_led_groups").await,
+        node.metric("mainstem_raft_led_groups").await,
         5.0,
         "the catalog and a pool of four groups"
     );
-    assert_eq!(node.metric("raft_leader_changes_total").await, 0.0);
+    assert_eq!(node.metric("mainstem_raft_leader_changes_total").await, 0.0);
     until("a message has expired", async || {
-        node.metric("broker_expiry_runs_total").await > 0.0
+        node.metric("mainstem_broker_expiry_runs_total").await > 0.0
     })
     .await;
     drop(session);
     until("the session is over", async || {
-        node.metric("api_open_sessions{kind=\"publish\"}").await == 0.0
+        node.metric("mainstem_api_open_sessions{kind=\"publish\"}").await == 0.0
     })
     .await;
 }
@@ -132,27 +133,27 @@ async fn fresh_node_exports_alerting_metrics() {
     let node = Node::start(Options::plain()).await;
     let page = node.monitor("/metrics").await;
     for name in [
-        "raft_leaderless_groups",
-        "raft_no_quorum_groups",
-        "raft_under_replicated_groups",
-        "storage_space_low",
-        "storage_poisoned",
-        "storage_damage_found_total{area=\"log\"}",
-        "node_alarm_state{alarm=\"certificate\"}",
-        "api_open_sessions{kind=\"read\"}",
-        "base_mailbox_refusals_total{mailbox=\"ingest\"}",
-        "access_authentication_failures_total{cause=\"unknown\"}",
-        "access_exposed_state",
-        "access_mode_state{mode=\"closed\"}",
-        "audit_pending_events",
-        "control_upgrade_held_state",
-        "quota_rejections_total{quota=\"sessions\"}",
+        "mainstem_raft_leaderless_groups",
+        "mainstem_raft_no_quorum_groups",
+        "mainstem_raft_under_replicated_groups",
+        "mainstem_storage_space_low",
+        "mainstem_storage_poisoned",
+        "mainstem_storage_damage_found_total{area=\"log\"}",
+        "mainstem_node_alarm_state{alarm=\"certificate\"}",
+        "mainstem_api_open_sessions{kind=\"read\"}",
+        "mainstem_base_mailbox_refusals_total{mailbox=\"ingest\"}",
+        "mainstem_access_authentication_failures_total{cause=\"unknown\"}",
+        "mainstem_access_exposed_state",
+        "mainstem_access_mode_state{mode=\"closed\"}",
+        "mainstem_audit_pending_events",
+        "mainstem_control_upgrade_held_state",
+        "mainstem_quota_rejections_total{quota=\"sessions\"}",
     ] {
-        for prefix in ["", "mainstem_"] {
-            let line = format!("{prefix}{name} 0");
-            assert!(page.lines().any(|found| found == line), "{line} is not there:\n{page}");
-        }
+        let line = format!("{name} 0");
+        assert!(page.lines().any(|found| found == line), "{line} is not there:\n{page}");
     }
+    let mut series = page.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    assert_eq!(series.find(|line| !line.starts_with("mainstem_")), None);
     let families = |about: &str| -> BTreeSet<String> {
         let lines = page.lines().filter_map(|line| line.strip_prefix(about));
         lines

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstem::client::current::{Client, Message, proto};
+use mainstem::client::{Client, Message, proto};
 
 use super::sessions::Clients;
 use super::world::World;

@@ -15,7 +15,7 @@ use kafka_protocol::messages::{
     OffsetFetchRequest, SyncGroupRequest,
 };
 use kafka_protocol::protocol::{Encodable as _, StrBytes};
-use mainstem::client::current::proto;
+use mainstem::client::proto;
 use mainstem_harness::kafka::{Connection, check, record, text};
 use parking_lot::Mutex;
 

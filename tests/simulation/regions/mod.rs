@@ -4,6 +4,7 @@
 //! fail and clocks jump. The invariants are checked against the history that these clients record.
 
 mod api;
+mod changing_consumers;
 mod checks;
 mod clients;
 mod containment;

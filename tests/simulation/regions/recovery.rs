@@ -1,14 +1,16 @@
 //! The permanent loss of three of five nodes, followed by `mainstem cluster recover`. The faults continue during the
-//! recovery, and the lost nodes return as a majority of the former cluster.
+//! recovery, and the lost nodes return as a majority of the former cluster. The stream has several shards, and its consumers
+//! change until the loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstem::client::current::{Client, ClientConfig, ConsumerConfig, Message, Start, proto};
+use mainstem::client::{Client, ClientConfig, ConsumerConfig, Message, Start, proto};
 use parking_lot::Mutex;
 
 use super::api::Api;
+use super::changing_consumers::ChangingConsumers;
 use super::checks::eventually;
 use super::node::CLIENT_PORT;
 use super::sessions::{RETRY_FOR, STREAM};
@@ -21,15 +23,19 @@ use crate::invariants::{Verdict, Violation, violation};
 const CONSUMER: &str = "worker";
 const UNIQUE: &str = "a sequence never has two messages";
 const KEEPS: &str = "a recovery keeps every message that a survivor had";
+const SHARDS: u32 = 3;
 const FAULTS: Duration = Duration::from_secs(6);
+
+/// A message's shard and sequence.
+type Position = (u32, u64);
 
 #[derive(Default)]
 struct Seen {
     /// The payload of every sequence that was acknowledged or read.
-    messages: BTreeMap<u64, String>,
+    messages: BTreeMap<Position, String>,
     /// The sequences that a survivor has served, or that were acknowledged after the loss.
-    kept: BTreeSet<u64>,
-    delivered: BTreeSet<u64>,
+    kept: BTreeSet<Position>,
+    delivered: BTreeSet<Position>,
     is_lost: bool,
     /// The survivors have accepted the loss, so the lost nodes may return.
     is_accepted: bool,
@@ -41,6 +47,7 @@ struct Clients {
     survivors: Vec<NodeNo>,
     lost: Vec<NodeNo>,
     seen: Arc<Mutex<Seen>>,
+    changing: ChangingConsumers,
 }
 
 impl World {
@@ -53,14 +60,18 @@ impl World {
             lost: survivors.split_off(2),
             survivors,
             seen: Arc::default(),
+            changing: ChangingConsumers::default(),
         };
         self.complete("setup", clients.clone().set_up())?;
         let doomed = self.spawn_client(clients.clone().publish(clients.lost.clone()));
         let publisher = self.spawn_client(clients.clone().publish(clients.survivors.clone()));
         self.spawn_client(clients.clone().work());
+        let operator = client_of(&clients.lost, RETRY_FOR)?;
+        let changes = self.spawn_client(clients.changing.clone().run(clients.api.clone(), operator));
         self.inject_faults(FAULTS)?;
         self.lose_majority(&clients)?;
         doomed.abort();
+        changes.abort();
         self.complete("reads from the survivors", clients.clone().read_survivors())?;
 
         let recovery = self.spawn_client(clients.clone().recover());
@@ -81,15 +92,15 @@ impl World {
         self.complete("check after a power failure", clients.converge())
     }
 
-    /// Lets the survivors fall behind by different amounts, and then stops the other nodes.
+    /// Lets the survivors fall behind by different amounts in each shard, and then stops the other nodes.
     fn lose_majority(&mut self, clients: &Clients) -> Verdict {
         for survivor in &clients.survivors {
             for other in (1..=self.nodes.len()).filter(|other| other != survivor) {
                 self.net.cut(*survivor, other);
                 self.net.cut(other, *survivor);
+                let lag = self.rng.range(0, 700) * MS;
+                self.run_for(lag)?;
             }
-            let lag = self.rng.range(0, 1_500) * MS;
-            self.run_for(lag)?;
         }
         for no in &clients.lost {
             self.crash(*no, true, 0)?;
@@ -133,6 +144,9 @@ impl Clients {
         let spec = proto::StreamSpec {
             name: STREAM.into(),
             replicas: 5,
+            shards: SHARDS,
+            dedicated: true,
+            subjects: vec![format!("{STREAM}.*")],
             ..Default::default()
         };
         eventually(|| async { Ok(client.create_stream(spec.clone()).await.map(drop)?) }).await?;
@@ -141,10 +155,10 @@ impl Clients {
         Ok(())
     }
 
-    fn observe(&self, sequence: u64, payload: &[u8]) -> Verdict {
+    fn observe(&self, sequence: Position, payload: &[u8]) -> Verdict {
         let payload = String::from_utf8_lossy(payload).into_owned();
         match self.seen.lock().messages.insert(sequence, payload.clone()) {
-            Some(other) if other != payload => Err(violation(UNIQUE, format!("{sequence}: {other} and {payload}"))),
+            Some(other) if other != payload => Err(violation(UNIQUE, format!("{sequence:?}: {other} and {payload}"))),
             Some(_) | None => Ok(()),
         }
     }
@@ -158,8 +172,11 @@ impl Clients {
                 break;
             }
             let payload = format!("{} {number}", nodes[0]);
-            let ack = publisher.publish(&Message::new(STREAM, payload.clone())).await?.await?;
-            let sequence = ack.sequence.expect("the stream deletes nothing");
+            let ack = publisher
+                .publish(&Message::new(format!("{STREAM}.{number}"), payload.clone()))
+                .await?
+                .await?;
+            let sequence = (ack.shard, ack.sequence.expect("the stream deletes nothing"));
             self.observe(sequence, payload.as_bytes())?;
             if self.seen.lock().is_lost {
                 self.seen.lock().kept.insert(sequence);
@@ -175,22 +192,22 @@ impl Clients {
         let consumer = client.consumer(STREAM, CONSUMER).prefetch(1).retry_for(RETRY_FOR);
         let mut consumer = consumer.open().await?;
         while let Some(message) = consumer.next().await? {
-            self.observe(message.sequence, &message.payload)?;
-            self.seen.lock().delivered.insert(message.sequence);
+            self.observe((message.shard, message.sequence), &message.payload)?;
+            self.seen.lock().delivered.insert((message.shard, message.sequence));
             message.ack();
         }
         Err(violation("a worker survives the recovery", "the consumer has ended"))
     }
 
     /// Returns the sequences of a node's own replica.
-    async fn read_local(&self, node: NodeNo) -> Result<BTreeSet<u64>, Violation> {
+    async fn read_local(&self, node: NodeNo) -> Result<BTreeSet<Position>, Violation> {
         let client = client_of(&[node], Duration::from_secs(5))?.with_consistency(proto::Consistency::Local);
         let reader = client.reader(STREAM).from(Start::Beginning).stop_at_tail();
         let mut reader = reader.open().await?;
         let mut sequences = BTreeSet::new();
         while let Some(message) = reader.next().await? {
-            self.observe(message.sequence, &message.payload)?;
-            sequences.insert(message.sequence);
+            self.observe((message.shard, message.sequence), &message.payload)?;
+            sequences.insert((message.shard, message.sequence));
         }
         Ok(sequences)
     }
@@ -231,16 +248,19 @@ impl Clients {
     async fn check(&self) -> Verdict {
         for node in &self.survivors {
             let stored = self.read_local(*node).await?;
+            self.changing
+                .check(&client_of(&[*node], Duration::from_secs(5))?, stored.len())
+                .await?;
             let seen = self.seen.lock();
             if let Some(sequence) = seen.kept.difference(&stored).next() {
-                return Err(violation(KEEPS, format!("n{node} does not have {sequence}")));
+                return Err(violation(KEEPS, format!("n{node} does not have {sequence:?}")));
             }
             let payloads = BTreeSet::from_iter(stored.iter().map(|sequence| &seen.messages[sequence]));
             if payloads.len() < stored.len() {
                 return Err(violation("a message is stored once", format!("at n{node}")));
             }
             if let Some(sequence) = stored.difference(&seen.delivered).next() {
-                return Err(violation("workers process every message", format!("not {sequence}")));
+                return Err(violation("workers process every message", format!("not {sequence:?}")));
             }
         }
         Ok(())

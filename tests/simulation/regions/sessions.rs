@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::jetstream;
-use mainstem::client::current::{Client, ClientConfig, ClientError, ConsumerConfig, Message, Start, proto};
+use mainstem::client::{Client, ClientConfig, ClientError, ConsumerConfig, Message, Start, proto};
 use parking_lot::Mutex;
 
 use super::api::Api;

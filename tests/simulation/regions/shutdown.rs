@@ -1,6 +1,6 @@
 //! A node that stops while a background task waits for other nodes.
 
-use mainstem::client::current::{Client, ClientConfig, proto};
+use mainstem::client::{Client, ClientConfig, proto};
 
 use super::checks::eventually;
 use super::node::CLIENT_PORT;

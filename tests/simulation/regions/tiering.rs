@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use http::Method;
-use mainstem::client::current::{Client, Message, Start, proto};
+use mainstem::client::{Client, Message, Start, proto};
 use mainstem_core::wire::outline::SegmentName;
 use mainstem_harness::bucket::{Bucket, Fault, LOCATION};
 
@@ -327,6 +327,7 @@ async fn restore(client: &Client) -> Verdict {
         }),
         restore_key: RESTORED.into(),
         keep_settings: true,
+        original: None,
     };
     let begun = client.begin_restore(begin).await?;
     let target = begun.stream.unwrap_or_default();

@@ -57,8 +57,18 @@ def split_first_shard(nodes: dict[str, Server], stream: str) -> tuple[str, set[s
 
     Returns the survivor, the lost nodes, the shards with a quorum, and a node without the first shard.
     """
-    shards = json.loads(cli(next(iter(nodes.values())).address, "stream", "info", stream, "--json"))["shards"]
-    holders = [{replica["node_name"] for replica in shard["replicas"]} for shard in shards]
+    address = next(iter(nodes.values())).address
+    holders: list[set[str]] = []
+
+    def is_placed() -> bool:
+        # A new stream can unbalance the nodes. Its replicas then move, and a moving shard has an additional one.
+        if json.loads(cli(address, "cluster", "balance", "--dry-run", "--json"))["actions"]:
+            return False
+        shards = json.loads(cli(address, "stream", "info", stream, "--json"))["shards"]
+        holders[:] = [{replica["node_name"] for replica in shard["replicas"]} for shard in shards]
+        return all(len(names) == 3 for names in holders)
+
+    until(is_placed)
     other = next(node for name, node in nodes.items() if name not in holders[0])
     for survivor in sorted(holders[0]):
         lost = holders[0] - {survivor}

@@ -6,6 +6,7 @@ import argparse
 import contextlib
 import os
 import re
+import shutil
 import signal
 import subprocess
 import tempfile
@@ -81,6 +82,8 @@ class Run:
 
     def execute(self, job: Job) -> None:
         started = time.monotonic()
+        # Concurrent pytest processes would race for the link `pytest-current`.
+        scratch = tempfile.mkdtemp(prefix="mainstem-test-")
         # A server that outlives its test would keep a pipe open.
         with tempfile.TemporaryFile("w+", errors="replace") as log:
             with self._lock:
@@ -89,6 +92,7 @@ class Run:
                 process = subprocess.Popen(
                     job.command,
                     cwd=job.directory,
+                    env={**os.environ, "PYTEST_DEBUG_TEMPROOT": scratch},
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -104,6 +108,8 @@ class Run:
             kill_group(process.pid)
             log.seek(0)
             output = log.read()
+        if process.returncode == 0:
+            shutil.rmtree(scratch, ignore_errors=True)
         seconds = time.monotonic() - started
         if seconds >= job.timeout_seconds:
             output += f"\ntimed out after {job.timeout_seconds} s"

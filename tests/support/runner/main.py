@@ -61,6 +61,10 @@ def python_jobs(run: Run) -> Iterator[Job]:
     for page in list_tests(run, "tests/external/manual", listing, r"::test_examples_run\[(.*)\]$"):
         yield Job(page, [VENV, *PYTEST, f"tests/external/manual/test_manual.py::test_examples_run[{page}]"])
     yield Job("tests/external/manual", [VENV, *PYTEST, "tests/external/manual", "-k", "not test_examples_run"])
+    # These tests mostly wait, so each release is a job.
+    upgrade = [VENV, *PYTEST, "tests/external/upgrade/test_clusters.py"]
+    for release in list_tests(run, upgrade[-1], [*upgrade, "--collect-only"], r"::test_all_nodes_start\[(.*)\]$"):
+        yield Job(f"tests/external/upgrade/{release}", [*upgrade, "-k", release])
     for directory in suites.NEED_TOOLS:
         yield Job(directory, [VENV, "--all", *PYTEST, directory])
 

@@ -19,7 +19,7 @@ NEED_TOOLS = [
 # `make test` compiles the unit tests of these crates, and these test programs.
 QUICK_CRATES = [
     *("protocol", "client", "core", "storage", "raft", "control", "broker"),
-    *("service", "kafka", "nats", "frontend", "gateway", "node", "import", "cli"),
+    *("service", "kafka", "nats", "frontend", "gateway", "node", "records", "import", "cli"),
 ]
 QUICK_PROGRAMS = ["cluster", "conventions", "node", "simulation"]
 QUICK = [
@@ -30,7 +30,6 @@ QUICK = [
     "tests/support/runner",
     # Clients.
     "node/api::producers::*",
-    "node/client::released_api::*",
     "cluster/replication::clients::publisher_follows_the_leader_and_survives_node_failures",
     "cluster/consumers::leader::*",
     "cluster/nats::publishes::retries_neither_duplicate_nor_reorder_messages",

@@ -4,15 +4,15 @@ use std::cell::Cell;
 
 use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mainstem_backup::{RestoreOptions, are_harmless_settings};
+use mainstem_backup::{RestoreOptions, RestoreTarget};
 
 use super::retrying;
 use super::stored::{Source, StoredStream};
-use crate::backup::restore::warn_of_disabled_settings;
+use crate::backup::restored::{adapt, stream_names, warn_of_settings};
 use crate::client::Client;
 use crate::client::proto::{
-    BeginRestoreRequest, DiscardPolicy, Limits, RestoreStoredShardRequest, RestoredShard, RetentionPolicy, Shard,
-    StoredShard, Stream, StreamSpec,
+    DiscardPolicy, Limits, RestoreStoredShardRequest, RestoredShard, RetentionPolicy, Shard, StoredShard, Stream,
+    StreamSpec,
 };
 use crate::failure::{Exit, Failure};
 use crate::output;
@@ -48,8 +48,8 @@ pub(in crate::cluster) struct RestoreArgs {
 
 impl RestoreArgs {
     pub(super) async fn run(self, client: &Client, namespace: &str) -> Result<(), Failure> {
-        let stored = self.source.find(client, namespace, &self.stream).await?;
-        let mut spec = self.target_spec(&stored)?;
+        let stored = self.source.find(client, namespace, &stream_names(&self.stream)).await?;
+        let mut spec = self.restorable_spec(&stored)?;
         let original_limits = spec.limits.unwrap_or_default();
         let is_sealed = spec.sealed;
         // A message whose deletion is missing must not displace a retained one.
@@ -60,34 +60,25 @@ impl RestoreArgs {
         {
             (limits.max_messages, limits.max_bytes) = (None, None);
         }
-        let begin = async |keep_settings| {
-            let request = BeginRestoreRequest {
-                spec: Some(spec.clone()),
-                restore_key: format!("tier {} {}", stored.cluster_id, stored.shards[0].first_shard_id),
-                keep_settings,
-            };
-            client.begin_restore(request).await
-        };
-        let mut begun = begin(self.keep_settings).await?;
-        let target = begun.stream.clone().unwrap_or_default();
-        let begun_earlier = begun.resumed;
-        if begun.finished {
-            let restored = client.get_stream(&spec.name).await?;
-            check_complete(&restored, &stored)?;
-            output::status(format_args!("{} is already restored", spec.name));
+        let key = format!("tier {} {}", stored.cluster_id, stored.shards[0].first_shard_id);
+        let mut target = RestoreTarget::begin(client, &self.options(), (&spec, stored.original.clone()), key).await?;
+        let name = self.new_name.as_ref().unwrap_or(&spec.name);
+        if target.is_finished() {
+            check_complete(target.tails(), &stored)?;
+            output::status(format_args!("{name} is already restored"));
             // The limit may have been removed deliberately.
-            if has_lost_size_limit(&restored, original_limits) {
-                warn_of_missing_limit(&spec.name, original_limits, "unlike the original; to set it");
+            if has_lost_size_limit(&target.stream, original_limits) {
+                warn_of_missing_limit(name, original_limits, "unlike the original; to set it");
             }
             return Ok(());
         }
-        let tails = begun.tails.iter().map(|tail| RestoredShard {
+        let tails = target.tails().iter().map(|tail| RestoredShard {
             tail: *tail,
             messages: None,
         });
         let mut expected = Vec::from_iter(tails);
         let bytes = Cell::new(0);
-        let copies = stream::iter(&stored.shards).map(|shard| self.copy(client, &target, shard, &bytes));
+        let copies = stream::iter(&stored.shards).map(|shard| self.copy(client, &target.stream, shard, &bytes));
         let tails: Result<Vec<u64>, Failure> = copies.buffered(CONCURRENT_SHARDS).try_collect().await;
         let tails = tails.map_err(|mut failure| {
             failure.outcome = "the restore is unfinished".into();
@@ -98,19 +89,14 @@ impl RestoreArgs {
                 expected.tail = *tail;
             }
         }
-        let oldest_us = stored.shards.iter().map(|shard| shard.first_time_us.unwrap_or(0)).min();
-        if are_harmless_settings(&spec, oldest_us, client.server_info().await?.time_us) {
-            begun = retrying(async || begin(true).await).await?;
-        }
-        retrying(async || client.finish_restore(&target, expected.clone()).await).await?;
+        target.finish(expected, &output::warning).await?;
         output::line(format_args!(
-            "restored {} from {} of objects",
-            spec.name,
+            "restored {name} from {} of objects",
             show_size(bytes.get())
         ))?;
         for (shard, tail) in stored.shards.iter().zip(tails) {
             // An earlier run may have copied messages before that sweep.
-            let is_outdated = begun_earlier && shard.deletions_known_us > target.created_us;
+            let is_outdated = target.is_resumed() && shard.deletions_known_us > target.stream.created_us;
             output::line(describe(
                 shard,
                 tail,
@@ -122,23 +108,34 @@ impl RestoreArgs {
             output::warning("a key or subject whose latest message was only on the disks has an older one, or none");
             output::warning("a message whose deletion is missing can replace a retained message of its key or subject");
         }
-        warn_of_disabled_settings(&spec.namespace, &spec.name, &spec, &begun.disabled_settings);
-        restore_limits(client, &spec.name, original_limits).await
+        let restored = target.into_report(Vec::new());
+        adapt(client, &spec, &restored)
+            .await
+            .into_iter()
+            .for_each(output::warning);
+        warn_of_settings(&spec, &restored);
+        restore_limits(client, name, original_limits).await
     }
 
-    fn target_spec(&self, stored: &StoredStream) -> Result<StreamSpec, Failure> {
+    fn options(&self) -> RestoreOptions {
+        let mut options = RestoreOptions::default();
+        options.new_name.clone_from(&self.new_name);
+        options.replicas = self.replicas;
+        options.no_placement = self.no_placement;
+        options.no_tier = self.no_tier;
+        options.keep_settings = self.keep_settings;
+        options
+    }
+
+    /// Checks that the tier has the whole stream, and returns the settings that work without its consumers.
+    fn restorable_spec(&self, stored: &StoredStream) -> Result<StreamSpec, Failure> {
         if stored.spec.name.is_empty() {
             return Err(Failure::new(
                 Exit::Unhealthy,
                 "the description of the stream is damaged",
             ));
         }
-        let mut options = RestoreOptions::default();
-        options.new_name.clone_from(&self.new_name);
-        options.replicas = self.replicas;
-        options.no_placement = self.no_placement;
-        options.no_tier = self.no_tier;
-        let mut spec = options.target_spec(&stored.spec);
+        let mut spec = stored.spec.clone();
         let is_described = |index: &u32| stored.shards.iter().any(|shard| shard.index == *index);
         for index in (0..spec.shards).filter(|index| !is_described(index)) {
             let problem = format!("the description of shard {index} is missing or damaged");
@@ -199,9 +196,9 @@ impl RestoreArgs {
 }
 
 /// Fails if the store has messages beyond the end of a stream that an earlier command has restored.
-fn check_complete(restored: &Stream, stored: &StoredStream) -> Result<(), Failure> {
+fn check_complete(tails: &[u64], stored: &StoredStream) -> Result<(), Failure> {
     for shard in &stored.shards {
-        let tail = restored.shards.get(shard.index as usize).map_or(0, |shard| shard.tail);
+        let tail = tails.get(shard.index as usize).copied().unwrap_or(0);
         if tail < shard.end {
             let problem = format!(
                 "an earlier restore ended shard {} at sequence {}, but the store has messages up to {}",

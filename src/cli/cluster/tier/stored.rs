@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 
 use super::retrying;
 use crate::client::Client;
-use crate::client::proto::{DeleteStoredShardRequest, ListStoredShardsRequest, StoredShard, StoredShardId, StreamSpec};
+use crate::client::proto::{
+    DeleteStoredShardRequest, ListStoredShardsRequest, StoredShard, StoredShardId, Stream, StreamSpec,
+};
 use crate::confirm::confirm;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
@@ -31,6 +33,8 @@ pub(super) struct StoredStream {
     pub id: String,
     /// The newest settings of any shard.
     pub spec: StreamSpec,
+    /// The state that was described together with `spec`.
+    pub original: Stream,
     /// In the order of their indexes.
     pub shards: Vec<StoredShard>,
 }
@@ -107,6 +111,7 @@ impl Source {
                         id.clone()
                     },
                     spec: newest.and_then(|shard| shard.spec.clone()).unwrap_or_default(),
+                    original: newest.and_then(|shard| shard.original.clone()).unwrap_or_default(),
                     shards,
                 });
             }
@@ -114,13 +119,25 @@ impl Source {
         Ok(found)
     }
 
-    /// Finds a stream of a namespace by its name or ID. A name prefers a stream that the cluster does not have.
-    pub(super) async fn find(&self, client: &Client, namespace: &str, name: &str) -> Result<StoredStream, Failure> {
-        let wanted = qualified(namespace, name);
+    /// Finds a stream of a namespace by the first of `names` that is a name or an ID. A name prefers a stream that the cluster
+    /// does not have.
+    pub(super) async fn find(
+        &self,
+        client: &Client,
+        namespace: &str,
+        names: &[String],
+    ) -> Result<StoredStream, Failure> {
         let mut found = self.list(client).await?;
-        found.retain(|stream| {
-            stream.name() == wanted || (stream.id == name && [namespace, ""].contains(&stream.spec.namespace.as_str()))
-        });
+        let denotes = |name: &String, stream: &StoredStream| {
+            stream.name() == qualified(namespace, name)
+                || (stream.id == *name && [namespace, ""].contains(&stream.spec.namespace.as_str()))
+        };
+        let known = names
+            .iter()
+            .find(|name| found.iter().any(|stream| denotes(name, stream)));
+        let name = known.or(names.first()).cloned().unwrap_or_default();
+        let wanted = qualified(namespace, &name);
+        found.retain(|stream| denotes(&name, stream));
         let live = found.iter().filter(|stream| stream.is_live()).count();
         if (1..found.len()).contains(&live) {
             output::warning(format_args!(
@@ -202,7 +219,7 @@ pub(in crate::cluster) struct RemoveArgs {
 
 impl RemoveArgs {
     pub(super) async fn run(self, client: &Client, namespace: &str) -> Result<(), Failure> {
-        let stream = self.source.find(client, namespace, &self.stream).await?;
+        let stream = self.source.find(client, namespace, &[self.stream]).await?;
         let size = show_size(stream.shards.iter().map(|shard| shard.stored_bytes).sum());
         let what = format!("the objects of {} with ID {} ({size})", stream.name(), stream.id);
         confirm(

@@ -43,7 +43,7 @@ impl Session {
     /// Starts a session, and returns the server's first frame.
     async fn send_open(&mut self, prefer_leader: bool) -> Result<(Transport, In), ClientError> {
         let connection = &self.connection;
-        let (address, channel) = connection.session_channel(&self.stream).await?;
+        let (address, channel) = connection.session_channel(&self.stream)?;
         let (probe_channel, used) = (channel.clone(), channel.clone());
         let open = message!(v1::ConsumeOpen {
             namespace: connection.config.namespace.clone(),

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::current::Message;
+use crate::Message;
 use crate::testing::{Fault, MockServer};
 
 const HOUR: Duration = Duration::from_hours(1);
@@ -167,42 +167,38 @@ fn batches_are_renumbered_after_region_failover() {
     assert_eq!(flight.resume(|_| Some(4)).unwrap_err().reason, "PRODUCER_FORGOTTEN");
 }
 
-/// A fenced publisher stops and never adopts its successor's epoch. This holds whether the server reports fencing at
-/// open or, like version 1, merely has no state for the old epoch.
+/// A fenced publisher stops and never adopts its successor's epoch.
 #[tokio::test]
 async fn fenced_publisher_does_not_adopt_successor_epoch() {
-    for fences_at_open in [true, false] {
-        let server = MockServer::start(1).await;
-        server.state.lock().fences_at_open = fences_at_open;
-        let first = server.client().publisher("s").batch_messages(1).producer(7, 1);
-        let first = first.open().await.unwrap();
-        first.publish(&Message::new("s", "first")).await.unwrap().await.unwrap();
-        let second = server.client().publisher("s").producer(7, 2).open().await.unwrap();
-        second
-            .publish(&Message::new("s", "second"))
-            .await
-            .unwrap()
-            .await
-            .unwrap();
-        // When the session ends, it is certain that the batch was not stored.
-        let overloaded = Fault::FailAndBreak {
-            reason: "OVERLOADED",
-            code: tonic::Code::ResourceExhausted,
-            retry: v1::RetryClass::DidNotHappen,
-        };
-        server.state.lock().faults.push_back(overloaded);
-        let rejected = first.publish(&Message::new("s", "late")).await.unwrap().await;
-        assert_eq!(rejected.unwrap_err().reason, "PRODUCER_FENCED", "{fences_at_open}");
-        second
-            .publish(&Message::new("s", "third"))
-            .await
-            .unwrap()
-            .await
-            .unwrap();
-        let stored = server.stored().remove(0);
-        let payloads: Vec<_> = stored.iter().map(|(_, payload)| &payload[..]).collect();
-        assert_eq!(payloads, [&b"first"[..], b"second", b"third"], "{fences_at_open}");
-    }
+    let server = MockServer::start(1).await;
+    let first = server.client().publisher("s").batch_messages(1).producer(7, 1);
+    let first = first.open().await.unwrap();
+    first.publish(&Message::new("s", "first")).await.unwrap().await.unwrap();
+    let second = server.client().publisher("s").producer(7, 2).open().await.unwrap();
+    second
+        .publish(&Message::new("s", "second"))
+        .await
+        .unwrap()
+        .await
+        .unwrap();
+    // When the session ends, it is certain that the batch was not stored.
+    let overloaded = Fault::FailAndBreak {
+        reason: "OVERLOADED",
+        code: tonic::Code::ResourceExhausted,
+        retry: v1::RetryClass::DidNotHappen,
+    };
+    server.state.lock().faults.push_back(overloaded);
+    let rejected = first.publish(&Message::new("s", "late")).await.unwrap().await;
+    assert_eq!(rejected.unwrap_err().reason, "PRODUCER_FENCED");
+    second
+        .publish(&Message::new("s", "third"))
+        .await
+        .unwrap()
+        .await
+        .unwrap();
+    let stored = server.stored().remove(0);
+    let payloads: Vec<_> = stored.iter().map(|(_, payload)| &payload[..]).collect();
+    assert_eq!(payloads, [&b"first"[..], b"second", b"third"]);
 }
 
 async fn within<T>(f: impl Future<Output = T>) -> T {

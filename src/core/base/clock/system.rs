@@ -6,7 +6,8 @@ pub(super) struct System;
 
 impl System {
     // The monotonic clock in `std` stops during system suspend, so the wall clock would appear to jump on resume. `std`
-    // has no wrapper for `CLOCK_BOOTTIME`, which keeps running.
+    // has no wrapper for `CLOCK_BOOTTIME`, which keeps running. rustix bypasses libc, where the fault-injection library
+    // shifts the clocks.
     #[allow(unsafe_code)]
     fn read(clock: libc::clockid_t) -> u64 {
         let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
@@ -19,11 +20,6 @@ impl System {
         let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
         seconds.saturating_mul(1_000_000).saturating_add(nanos / 1_000)
     }
-}
-
-/// Returns the microseconds since boot, including time spent suspended.
-pub fn since_boot_us() -> u64 {
-    System.monotonic_us()
 }
 
 impl TimeSource for System {

@@ -2,16 +2,15 @@
 
 use std::ops::Range;
 
-use mainstem_protocol::feature::Feature;
-
 use super::{ConsumerState, Finished};
+use crate::machine::migrate::FrozenRule;
 use crate::wire::internal::v1 as pb;
 
 impl ConsumerState {
     /// Adds an advisory for each sequence range with its delivery count. `reason` is set if a client terminated the
     /// messages.
     pub(super) fn advise(&self, ended: Vec<(Range<u64>, u32)>, reason: Option<&str>, done: &mut Finished) {
-        if !Feature::Advisories.is_active(self.level) {
+        if !FrozenRule::Advisories.is_active(self.level) {
             return;
         }
         for (range, attempt) in ended {

@@ -3,11 +3,10 @@
 //! The messages that a call holds carry its ID. The ID is dropped when they are settled or their ack wait expires, so
 //! it needs no limit or expiry of its own.
 
-use mainstem_protocol::feature::Feature;
-
 use super::claim::push_merged;
 use super::runs::{Run, RunState};
 use super::{Claimed, ConsumerState};
+use crate::machine::migrate::FrozenRule;
 use crate::wire::internal::v1 as pb;
 
 /// A [`pb::Call`]. Later claims of a request compare greater.
@@ -43,7 +42,7 @@ impl CallId {
 
 impl ConsumerState {
     pub(super) fn call_of(&self, claim: &pb::Claim) -> Option<CallId> {
-        if Feature::ConsumerCalls.is_active(self.level) {
+        if FrozenRule::ConsumerCalls.is_active(self.level) {
             claim.call.map(CallId::from)
         } else {
             None

@@ -5,13 +5,12 @@
 //! may redeliver messages but skips none. The settings arrive with the last part, because the origin takes their revision
 //! as proof that its replays of dead letters have arrived.
 
-use mainstem_protocol::feature::Feature;
-
 use xxhash_rust::xxh3::Xxh3;
 
 use super::runs::{CHUNK, Run, RunState};
 use super::settle::requeued;
 use super::{ConsumerState, Deferred, spec_of};
+use crate::machine::migrate::FrozenRule;
 use crate::model::limits::{DEAD_REASON_BYTES_MAX, DEAD_REASONS_MAX};
 use crate::model::{Filter, Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
@@ -266,13 +265,13 @@ impl ConsumerState {
         self.deferred = deferred;
         self.committed = super::offsets::imported(source, self.next);
         self.forget_settled_dead_letters();
-        if is_last || !Feature::CompleteCopies.is_active(level) {
+        if is_last || !FrozenRule::CompleteCopies.is_active(level) {
             self.consumer = part.consumer.clone();
         }
         (self.delivered, self.acknowledged, self.skipped) = (source.delivered, source.acknowledged, source.skipped);
         self.time = TimeUs::new(source.time_us);
         self.has_imported_time = true;
-        self.level = self.level.max(Feature::ConsumerLevel.version());
+        self.level = self.level.max(FrozenRule::ConsumerLevel.version());
         self.sessions.clear();
         self.holder = 0;
         self.standby = true;

@@ -5,10 +5,9 @@
 
 use std::ops::ControlFlow;
 
-use mainstem_protocol::feature::Feature;
-
 use super::runs::{Run, RunState};
 use super::{Claimed, ConsumerState, RUNS_MAX, Session};
+use crate::machine::migrate::FrozenRule;
 use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::ConsumerSharing;
@@ -184,7 +183,7 @@ impl ConsumerState {
     /// exclusive consumer always delivers in sequence order.
     pub(super) fn pass_turn(&mut self, attempt: u32, has_failed: bool) {
         let takes_turns =
-            Feature::FairRedelivery.is_active(self.level) && self.spec().sharing() != ConsumerSharing::Exclusive;
+            FrozenRule::FairRedelivery.is_active(self.level) && self.spec().sharing() != ConsumerSharing::Exclusive;
         if takes_turns && (attempt <= 1 || has_failed) {
             self.new_first = attempt > 1;
         }

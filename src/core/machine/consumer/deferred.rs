@@ -9,10 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use mainstem_protocol::feature::Feature;
-
 use super::runs::Run;
 use super::{ConsumerState, READ_AHEAD_MAX};
+use crate::machine::migrate::FrozenRule;
 use crate::wire::internal::v1 as pb;
 
 /// Number of undelivered messages per key that a keyed consumer always tracks individually, even beyond its read-ahead
@@ -145,7 +144,9 @@ impl ConsumerState {
     /// Returns whether `max_ack_pending` allows more deliveries, but every key with tracked messages is being processed
     /// or retried.
     pub(super) fn is_blocked_by_keys(&self) -> bool {
-        Feature::DeferredKeys.is_active(self.level) && self.delivery_capacity() > 0 && !self.runs.keys().has_free_new()
+        FrozenRule::DeferredKeys.is_active(self.level)
+            && self.delivery_capacity() > 0
+            && !self.runs.keys().has_free_new()
     }
 
     /// Returns whether another message of `key` may be tracked individually although the consumer has reached

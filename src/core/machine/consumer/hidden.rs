@@ -2,9 +2,8 @@
 
 use std::ops::Range;
 
-use mainstem_protocol::feature::Feature;
-
 use super::{ConsumerState, offsets};
+use crate::machine::migrate::FrozenRule;
 use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
 
@@ -15,7 +14,7 @@ pub(crate) fn hidden_from(part: &pb::ConsumerCheckpoint, level: u32, settings_on
     let record = part
         .consumer
         .clone()
-        .filter(|_| Feature::CompleteCopies.is_active(level));
+        .filter(|_| FrozenRule::CompleteCopies.is_active(level));
     let is_group = |record: &pb::ConsumerRecord| !super::spec_of(record).kafka_group.is_empty();
     let committed = match &part.committed {
         _ if !record.as_ref().is_some_and(is_group) => 0,
@@ -70,6 +69,20 @@ impl ConsumerState {
             (self.next, self.committed) = (other.get(), Some(offsets::at(other)));
         }
         is_lower
+    }
+
+    /// Names the origin's group in the record, so that a shard which never had that group restarts. Returns whether this consumer and
+    /// its original are Kafka groups.
+    pub fn mark_merged_group(&mut self) -> bool {
+        let is_group = |record: &&pb::ConsumerRecord| !super::spec_of(record).kafka_group.is_empty();
+        let original = self.shadowed().and_then(|hidden| hidden.record.as_ref());
+        let Some(original) = original.filter(is_group).filter(|_| self.is_kafka_group()) else {
+            return false;
+        };
+        // A shard that has a later reset of the original has merged an offset that the promotion discards.
+        let last_reset = original.edits.last().map_or(0, |edit| edit.token);
+        self.consumer.merged_group = original.id.wrapping_add(last_reset).max(1);
+        true
     }
 
     /// Returns the original's committed offset. The result is within `retained`, because clients would otherwise reset it.

@@ -7,10 +7,9 @@
 //! lost while it has only one unacknowledged message, the node that served the client reports that the application
 //! received the message. That delivery counts as a normal attempt.
 
-use mainstem_protocol::feature::Feature;
-
 use super::runs::{Run, RunState};
 use super::{Claimed, ConsumerState};
+use crate::machine::migrate::FrozenRule;
 
 /// Number of lost sessions after which a message is delivered alone, even if it has attempts left. The value is above 1
 /// so that a single client crash does not slow delivery down.
@@ -36,7 +35,7 @@ impl ConsumerState {
     /// Returns whether deliveries that end with a lost session are counted. Without `max_deliver` there is no need,
     /// because no message becomes a dead letter.
     pub(super) fn tracks_losses(&self) -> bool {
-        Feature::LostSessions.is_active(self.level) && self.spec().max_deliver > 0
+        FrozenRule::LostSessions.is_active(self.level) && self.spec().max_deliver > 0
     }
 
     /// Marks the messages assigned to `session` as possibly never received by the application.

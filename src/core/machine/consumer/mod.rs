@@ -29,11 +29,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
 use prost::Message;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::machine::LoadError;
+use crate::machine::migrate::FrozenRule;
 use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_PENDING_MAX};
 use crate::model::{Filter, Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
@@ -541,7 +541,7 @@ impl ConsumerState {
             done.undeliverable += sequence - at;
             done.pass(at..sequence);
             at = sequence + 1;
-            if Feature::DeferredKeys.is_active(self.level)
+            if FrozenRule::DeferredKeys.is_active(self.level)
                 && (self.deferred.contains(key) || !(has_space || self.may_track(key)))
             {
                 self.deferred.add(key, sequence);
@@ -589,7 +589,7 @@ impl ConsumerState {
         floor: Sequence,
         tail: Sequence,
     ) -> (Consumed, Finished) {
-        if Feature::ConsumerLevel.is_active(level) {
+        if FrozenRule::ConsumerLevel.is_active(level) {
             self.level = self.level.max(level);
         }
         self.advance(TimeUs::new(consume.time_us));
@@ -600,7 +600,7 @@ impl ConsumerState {
         self.next = self.next.max(floor.get());
         if let Some(unmatched) = consume
             .unmatched
-            .filter(|range| Feature::SkipUnmatched.is_active(level) && range.from <= self.next)
+            .filter(|range| FrozenRule::SkipUnmatched.is_active(level) && range.from <= self.next)
         {
             self.next = self.next.max(unmatched.upto.min(tail.get()));
         }

@@ -4,10 +4,9 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
-use mainstem_protocol::feature::Feature;
-
 use super::runs::{Run, RunState};
 use super::{ConsumerState, Finished, ack_wait_us, spec_of};
+use crate::machine::migrate::FrozenRule;
 use crate::model::TimeUs;
 use crate::wire::internal::v1::{self as pb, SettledKind};
 use crate::wire::v1::{AckPolicy, ConsumerSharing};
@@ -72,7 +71,7 @@ impl ConsumerState {
         let level = self.level;
         let is_acknowledged = spec.ack() != AckPolicy::None;
         let names_no_delivery = !is_exhausted && settled.attempt == 0;
-        let ends_delays = Feature::RetryNow.is_active(level) && names_no_delivery && settled.delay_us == 0;
+        let ends_delays = FrozenRule::RetryNow.is_active(level) && names_no_delivery && settled.delay_us == 0;
         self.runs.change(range, |range, run| {
             let is_held = match run.state {
                 RunState::Held { session, .. } => {
@@ -114,7 +113,7 @@ impl ConsumerState {
                     done.undeliverable += run.count;
                     // These messages do not match the filters, so they were never retained for this consumer. From
                     // feature level 3, the shard does not check whether they can now be deleted.
-                    if !Feature::SkipUnmatched.is_active(level) {
+                    if !FrozenRule::SkipUnmatched.is_active(level) {
                         done.passed.push(range);
                     }
                     None
@@ -128,13 +127,13 @@ impl ConsumerState {
                     };
                     // A message that a client naks is known to match the filters, so the shard can enforce
                     // `max_deliver` itself rather than leave that to the node that serves the client.
-                    let max_deliver = if Feature::ShardMaxDeliver.is_active(level) {
+                    let max_deliver = if FrozenRule::ShardMaxDeliver.is_active(level) {
                         spec.max_deliver
                     } else {
                         max_deliver
                     };
                     let run = returned(run, time.plus_us(settled.delay_us), max_deliver);
-                    if run.state == RunState::Dead && Feature::NakReasons.is_active(level) {
+                    if run.state == RunState::Dead && FrozenRule::NakReasons.is_active(level) {
                         self.reasons.add(range, &settled.reason);
                     } else {
                         self.last_errors.add(range, &settled.reason);
@@ -218,7 +217,7 @@ impl ConsumerState {
         let silent: HashSet<u64> = silent.iter().copied().collect();
         // Retries are served in the order in which they became due, so that the lowest sequences cannot starve the others.
         let is_fifo =
-            Feature::FairRedelivery.is_active(self.level) && self.spec().sharing() != ConsumerSharing::Exclusive;
+            FrozenRule::FairRedelivery.is_active(self.level) && self.spec().sharing() != ConsumerSharing::Exclusive;
         while let Some((first, run)) = self.runs.overdue(self.time)
             && let RunState::Held { session, due } = run.state
         {

@@ -65,6 +65,15 @@ pub struct ConsumerStatus {
 }
 
 impl ConsumerStatus {
+    /// Returns the record that this consumer contributes to the set that `query` selects.
+    pub fn record_for(&self, query: &pb::ConsumerSetQuery) -> Option<&pb::ConsumerRecord> {
+        if self.standby == query.originals {
+            return Some(&self.consumer);
+        }
+        let hidden = self.shadowed.as_ref()?.record.as_ref();
+        hidden.filter(|_| query.originals)
+    }
+
     pub fn name(&self) -> &str {
         self.consumer.spec.as_ref().map_or("", |spec| &spec.name)
     }

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::commit::{Applied, Commit};
 use super::{MetaOutcome, MetaRejection, decode};
 use crate::machine::LoadError;
+use crate::machine::migrate::{FrozenRule, Rule};
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::Revision;
 use crate::model::limits::{META_VOTERS_MAX, REPLICAS_MAX};
@@ -61,17 +61,17 @@ impl ClusterState {
         version(self.get().map_or(0, |cluster| cluster.cluster_version))
     }
 
-    pub fn has(&self, feature: Feature) -> bool {
-        feature.is_active(self.version())
+    pub fn has(&self, rule: impl Rule) -> bool {
+        self.version() >= rule.since()
     }
 
-    /// Rejects a command whose feature is not active.
-    pub fn require(&self, feature: Feature) -> Result<(), MetaRejection> {
-        if self.has(feature) {
+    /// Rejects a command whose rule is not active.
+    pub fn require(&self, rule: impl Rule) -> Result<(), MetaRejection> {
+        if self.has(rule) {
             return Ok(());
         }
         Err(MetaRejection::UpgradeNeeded {
-            needed: feature.version(),
+            needed: rule.since(),
             active: self.version(),
         })
     }
@@ -113,7 +113,7 @@ impl ClusterState {
         }
         // At an earlier version, some replicas may not know the field, so all of them must ignore it.
         if let Some(replicas) = update.default_replicas
-            && self.has(Feature::DefaultReplicas)
+            && self.has(FrozenRule::DefaultReplicas)
         {
             if !(1..=REPLICAS_MAX).contains(&replicas) {
                 return bad(format!("default_replicas is {replicas}; 1-{REPLICAS_MAX} is allowed"));

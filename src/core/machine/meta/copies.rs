@@ -5,14 +5,13 @@
 
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
-
 use super::cluster::ClusterState;
 use super::commit::{Applied, Commit};
 use super::moves::moving_shard;
 use super::place::Unavailable;
 use super::stream_table::StreamTable;
 use super::{MetaMachine, MetaOutcome, MetaRejection, id_of, is_live, spec_of};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::ShardSink;
 use crate::model::{Revision, StreamId};
 use crate::wire::internal::v1 as pb;
@@ -61,7 +60,11 @@ fn quarantine_spec(spec: &StreamSpec, name: &str) -> StreamSpec {
 }
 
 impl StreamTable {
-    fn at_revision(&self, stream_id: &str, base_revision: u64) -> Result<Arc<pb::StreamRecord>, MetaRejection> {
+    pub(super) fn at_revision(
+        &self,
+        stream_id: &str,
+        base_revision: u64,
+    ) -> Result<Arc<pb::StreamRecord>, MetaRejection> {
         let stream = self.by_id(stream_id)?;
         if stream.revision == base_revision && is_live(&stream) {
             Ok(stream)
@@ -85,7 +88,7 @@ impl StreamTable {
             copy_revision: if is_same { stream.copy_revision } else { revision },
             ..pb::StreamRecord::clone(&stream)
         };
-        if !is_same && cluster.has(Feature::Recovery) {
+        if !is_same && cluster.has(FrozenRule::Recovery) {
             changed.role_revision = revision;
         }
         cluster.replace_copy(&mut changed, set.copy.clone());

@@ -9,12 +9,11 @@
 
 use std::collections::BTreeMap;
 
-use mainstem_protocol::feature::Feature;
-
 use super::group_table::GroupTable;
 use super::place::Placer;
 use super::stream_table::StreamTable;
 use super::{MetaRejection, spec_of};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::placement::{NodeShape, wanted_replicas};
 use crate::model::limits::DEDICATED_GROUPS_PER_NODE_MAX;
 use crate::model::{GroupId, NodeId};
@@ -67,7 +66,7 @@ pub(super) fn limit_reached() -> MetaRejection {
 impl Placer<'_> {
     /// Counts the replicas of dedicated groups per node. Returns `None` if the cluster version does not limit them.
     pub fn dedicated_load(&self) -> Option<DedicatedLoad> {
-        (self.cluster.has(Feature::DedicatedGroupLimit)).then(|| load_with(self.groups, self.streams, None))
+        (self.cluster.has(FrozenRule::DedicatedGroupLimit)).then(|| load_with(self.groups, self.streams, None))
     }
 
     /// Rejects a stream update that would exceed the limit on dedicated groups per node.

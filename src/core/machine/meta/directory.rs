@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::cluster::ClusterState;
@@ -11,6 +10,7 @@ use super::commit::{Applied, Commit};
 use super::listing::Listing;
 use super::{MetaMachine, MetaRejection};
 use crate::machine::LoadError;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::wire::internal::v1::directory_record::Record;
 use crate::wire::internal::v1::update_directory::Change;
@@ -182,7 +182,7 @@ impl ClusterState {
 
 impl MetaMachine {
     pub(super) fn update_directory(&mut self, sink: &mut dyn ShardSink, update: &pb::UpdateDirectory) -> Applied {
-        self.cluster.require(Feature::Directory)?;
+        self.cluster.require(FrozenRule::Directory)?;
         let revision = self.cluster.revision().get() + 1;
         Arc::make_mut(&mut self.directory).update(sink, update, revision)?;
         self.raise_revision(sink);

@@ -5,11 +5,10 @@
 
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
-
 use super::MetaRejection;
 use super::commit::{Applied, Commit};
 use super::place::{Placer, new_replicas, node_shapes};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::placement::{NodeShape, Request, is_lost, place, wanted_replicas};
 use crate::machine::port::ShardSink;
 use crate::model::{GroupId, NodeId};
@@ -46,7 +45,7 @@ impl Placer<'_> {
             .collect();
         for group in lost {
             let node = self.replacement_node(&group, unreachable);
-            let needs_replacement = if self.cluster.has(Feature::StablePoolSize) {
+            let needs_replacement = if self.cluster.has(FrozenRule::StablePoolSize) {
                 sets_pool_size(&group)
             } else {
                 wanted_replicas(&group) == 1
@@ -108,7 +107,7 @@ impl Placer<'_> {
             return Err(rejected("has not lost its quorum"));
         }
         let node = self.replacement_node(&group, &lost.unreachable_nodes);
-        if node.is_none() && sets_pool_size(&group) && self.cluster.has(Feature::StablePoolSize) {
+        if node.is_none() && sets_pool_size(&group) && self.cluster.has(FrozenRule::StablePoolSize) {
             return Err(rejected("has no node for its replacement"));
         }
         self.replace_pool_group(sink, &mut cluster, &group, node);

@@ -18,6 +18,7 @@ mod group_table;
 mod groups;
 mod listing;
 mod lost_groups;
+mod migrate;
 mod moves;
 mod names;
 mod node_table;
@@ -38,17 +39,18 @@ mod shared_map;
 mod stream_table;
 mod streams;
 mod subjects;
+mod successor;
 mod tier;
 mod tombstones;
 
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::placement::ClusterShape;
 use super::port::{MetaKind, ShardSink};
 use super::{LoadError, UnknownFeature};
+use crate::machine::migrate::FrozenRule;
 use crate::model::limits::POOL_GROUPS_MAX;
 use crate::model::{Filter, GroupId, NodeId, Revision, StreamId};
 use crate::wire::internal::v1::{self as pb, NodeState, meta_command::Op};
@@ -266,7 +268,7 @@ impl MetaMachine {
             let is_full = matches!(outcome, MetaOutcome::Rejected(MetaRejection::RequestsFull));
             let removes_node = command.window_us > 0 && matches!(op, Op::RemoveNode(_));
             // Any user who can create streams can fill the table, and must not be able to prevent a revocation that way.
-            let revokes = self.cluster.has(Feature::AccessControl) && access::only_revokes(op);
+            let revokes = self.cluster.has(FrozenRule::AccessControl) && access::only_revokes(op);
             if is_full && (removes_node || revokes) {
                 return Ok(self.execute(sink, command, op));
             }
@@ -294,10 +296,10 @@ impl MetaMachine {
     /// Runs the checks that precede every command.
     fn admit(&self, op: &Op) -> Result<(), MetaRejection> {
         if check_access_command(op)? {
-            self.cluster.require(Feature::AccessControl)?;
+            self.cluster.require(FrozenRule::AccessControl)?;
         }
         if access::adds_password(op) {
-            self.cluster.require(Feature::Passwords)?;
+            self.cluster.require(FrozenRule::Passwords)?;
         }
         audit::check_protection(&self.cluster, &self.nodes, &self.groups, &self.streams, op)
     }
@@ -314,6 +316,7 @@ impl MetaMachine {
             Op::UndrainNode(undrain) => self.set_node_state(sink, time_us, undrain.node_id, NodeState::Active, false),
             Op::RemoveNode(remove) => self.remove_node(sink, time_us, remove),
             Op::SetClusterVersion(set) => self.set_cluster_version(sink, set),
+            Op::Migrate(_) => self.migrate(sink),
             Op::UpdateSettings(update) => self.cluster.update_settings(update),
             Op::UpdateTier(update) => self.cluster.update_tier(&self.streams, update),
             Op::SetMetaVoters(set) => self.cluster.set_meta_voters(set),

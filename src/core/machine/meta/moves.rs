@@ -7,8 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
-
 use super::cluster::ClusterState;
 use super::commit::{Applied, Commit};
 use super::group_table::GroupTable;
@@ -16,6 +14,7 @@ use super::node_table::NodeTable;
 use super::place::{FILLED_GROUP_SHARDS, new_replicas};
 use super::stream_table::StreamTable;
 use super::{MetaMachine, MetaOutcome, MetaRejection};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::ShardSink;
 use crate::model::{GroupId, NodeId, ShardId, StreamId};
 use crate::wire::internal::v1::{self as pb, MoveStep};
@@ -194,7 +193,7 @@ impl ShardMover<'_> {
 
     /// Adds a group to a pool, and starts moving every second shard of another group to it.
     pub fn split(&mut self, sink: &mut dyn ShardSink, time_us: u64, split: &pb::SplitGroup) -> Applied {
-        self.cluster.require(Feature::GroupSplits)?;
+        self.cluster.require(FrozenRule::GroupSplits)?;
         let (mut cluster, from) = (self.cluster.edit()?, self.groups.edit(split.group_id)?);
         if !from.pooled || from.replica_count < 2 {
             return Err(bad_change(format!(
@@ -394,10 +393,10 @@ impl ShardMover<'_> {
         };
         let may_end = |shard: &ShardId, moving: &pb::ShardMove| {
             (is_lost(moving.from_group) && is_lost(moving.to_group))
-                || (self.cluster.has(Feature::EndPartlyLostMoves) && left_shards.contains(&shard.get()))
+                || (self.cluster.has(FrozenRule::EndPartlyLostMoves) && left_shards.contains(&shard.get()))
         };
-        if let Some((shard, _)) =
-            moves(&stream).find(|(shard, moving)| !self.cluster.has(Feature::EndLostMoves) || !may_end(shard, moving))
+        if let Some((shard, _)) = moves(&stream)
+            .find(|(shard, moving)| !self.cluster.has(FrozenRule::EndLostMoves) || !may_end(shard, moving))
         {
             return Err(MetaRejection::InFlight {
                 what: format!("shard {shard} is being moved to another group"),

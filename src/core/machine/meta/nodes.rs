@@ -9,6 +9,7 @@ use super::commit::{Applied, Commit};
 use super::group_table::GroupTable;
 use super::node_table::NodeTable;
 use super::{FIRST_META_REPLICA, MetaMachine, MetaOutcome, MetaRejection};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::ShardSink;
 use crate::model::NodeId;
 use crate::model::limits::{NODES_MAX, NODES_REMEMBERED_MAX, PLACEMENT_TAGS_MAX};
@@ -258,7 +259,7 @@ impl MetaMachine {
         let drained = self.set_node_state(sink, time_us, drain.node_id, NodeState::Draining, drain.leaders_only)?;
         let outcome = self.commit(sink, drained);
         if !drain.leaders_only
-            && self.cluster.has(Feature::DropUnplaceableGroups)
+            && self.cluster.has(FrozenRule::DropUnplaceableGroups)
             && let Some(cluster) = self.placer().drop_unplaceable_groups(sink)
         {
             return Ok(Commit::Record(cluster, outcome));
@@ -348,12 +349,7 @@ impl MetaMachine {
             return Ok(Commit::Done(MetaOutcome::ClusterChanged(cluster.clone())));
         }
         let mut cluster = pb::ClusterRecord::clone(cluster);
-        if !Feature::RevisionChecks.is_active(now) && Feature::RevisionChecks.is_active(set.version) {
-            self.streams.close_removed(sink);
-        }
-        if !Feature::Republish.is_active(now) && Feature::Republish.is_active(set.version) {
-            self.streams.remove_unchecked_republish(sink);
-        }
+        self.convert_old_records(sink, set.version);
         let is_activated = |feature: Feature| !feature.is_active(now) && feature.is_active(set.version);
         if is_activated(Feature::RejectingQueues) {
             self.stop_dropping_jobs(sink);

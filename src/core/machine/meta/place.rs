@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
-
 use super::cluster::ClusterState;
 use super::dedicated::{DedicatedLoad, limit_reached};
 use super::group_table::GroupTable;
 use super::node_table::NodeTable;
 use super::stream_table::StreamTable;
 use super::{MetaMachine, MetaRejection};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::placement::{
     NodeShape, Nodes, Request, may_have_changed, place, pool_size, voters_after, voters_of, wanted_replicas,
 };
@@ -184,7 +183,7 @@ impl NodeTable {
         unreachable: &[u64],
     ) -> Result<(), MetaRejection> {
         let all_online = self.check_enough(spec, unreachable, true);
-        if !cluster.has(Feature::DegradedCreation) {
+        if !cluster.has(FrozenRule::DegradedCreation) {
             return all_online;
         }
         let quorum = StreamSpec {
@@ -270,13 +269,15 @@ impl GroupBuilder<'_> {
     fn fills_groups(&self) -> bool {
         let (nodes, spec) = (self.placer.nodes.present(), self.spec);
         let eligible = nodes.filter(|node| NodeShape::of(node).allowed_by(spec.placement.as_ref()).is_ok());
-        self.placer.cluster.has(Feature::GroupSplits) && spec.replicas > 1 && eligible.count() <= spec.replicas as usize
+        self.placer.cluster.has(FrozenRule::GroupSplits)
+            && spec.replicas > 1
+            && eligible.count() <= spec.replicas as usize
     }
 
     /// Returns how many of `groups` the stream may use, so that each of its nodes can lead the same number.
     fn even_width(&self, groups: usize) -> usize {
         let nodes = self.spec.replicas as usize;
-        if self.placer.cluster.has(Feature::EvenShards) && groups > nodes && self.fills_groups() {
+        if self.placer.cluster.has(FrozenRule::EvenShards) && groups > nodes && self.fills_groups() {
             groups - groups % nodes
         } else {
             groups
@@ -289,7 +290,7 @@ impl GroupBuilder<'_> {
                 && !self.absent.replicas.contains(&replica.replica_id)
                 && !self.placer.nodes.is_on_removed_node(replica)
         };
-        let is_changing = self.placer.cluster.has(Feature::PendingVoters) && may_have_changed(group);
+        let is_changing = self.placer.cluster.has(FrozenRule::PendingVoters) && may_have_changed(group);
         voters_of(group).filter(is_live).count() > voters_of(group).count() / 2
             && (!is_changing || voters_after(group).filter(is_live).count() > voters_after(group).count() / 2)
     }
@@ -311,7 +312,9 @@ impl GroupBuilder<'_> {
         };
         let mut chosen = place(nodes, &request).nodes;
         let has_quorum = chosen.len() as u32 > request.replicas / 2;
-        if has_quorum && chosen.len() < request.replicas as usize && self.placer.cluster.has(Feature::DegradedCreation)
+        if has_quorum
+            && chosen.len() < request.replicas as usize
+            && self.placer.cluster.has(FrozenRule::DegradedCreation)
         {
             // The remaining replicas go to offline nodes, and catch up when those return.
             let mut all = nodes.clone();

@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
-
 use super::cluster::ClusterState;
 use super::group_table::GroupTable;
 use super::node_table::NodeTable;
 use super::stream_table::StreamTable;
 use super::{MetaMachine, MetaRejection, is_live, spec_of};
 use crate::base::abbreviate_list;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::placement::{may_have_changed, voters_after, voters_of};
 use crate::model::NodeId;
 use crate::wire::internal::v1::{self as pb, NodeState};
@@ -123,7 +122,7 @@ impl QuorumCheck<'_> {
             if remove.force && !remove.accept_loss && holds_data(group) {
                 check(voters_of(group).collect())?;
                 // The group may have completed its membership change before the leader could report it.
-                if self.cluster.has(Feature::PendingVoters) && may_have_changed(group) {
+                if self.cluster.has(FrozenRule::PendingVoters) && may_have_changed(group) {
                     check(voters_after(group).collect())?;
                 }
             }
@@ -158,7 +157,7 @@ impl QuorumCheck<'_> {
     /// Returns whether a group holds data that is still needed. From cluster version 2, only the shards in `used`
     /// count, which normally excludes those of removed streams.
     fn holds_data(&self, group: &pb::GroupRecord, used: &ShardsInUse<'_>) -> bool {
-        if self.cluster.has(Feature::ShardsInUse) {
+        if self.cluster.has(FrozenRule::ShardsInUse) {
             used.contains_key(&group.group_id)
         } else {
             group.shards > 0
@@ -174,8 +173,8 @@ impl QuorumCheck<'_> {
                 // The target group of a move also counts as holding the shard. The source group may already have frozen
                 // the shard, and then the move cannot be aborted.
                 let moving = place.moving.filter(|moving| moving.step() != pb::MoveStep::GivenUp);
-                if let Some(moving) =
-                    moving.filter(|moving| moving.to_group != place.group_id && self.cluster.has(Feature::ShardsInUse))
+                if let Some(moving) = moving
+                    .filter(|moving| moving.to_group != place.group_id && self.cluster.has(FrozenRule::ShardsInUse))
                 {
                     used.entry(moving.to_group).or_default().push(shard);
                 }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use mainstem_protocol::feature::Feature;
 use mainstem_protocol::kv::BucketName;
 
 use super::commit::{Applied, Commit};
 use super::group_table::GroupTable;
 use super::node_table::NodeTable;
 use super::{MetaMachine, accepts_publishes, spec_of};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::ShardSink;
 use crate::wire::internal::v1::{self as pb, CopyRole, ReplicaRole};
 
@@ -19,7 +19,7 @@ impl MetaMachine {
         time_us: u64,
         lost: &pb::RemoveLostNodes,
     ) -> Applied {
-        self.cluster.require(Feature::Recovery)?;
+        self.cluster.require(FrozenRule::Recovery)?;
         let mut cluster = self.cluster.edit()?;
         for id in &lost.node_ids {
             if let Ok(node) = self.nodes.edit(*id) {
@@ -43,7 +43,7 @@ impl MetaMachine {
         time_us: u64,
         recover: &pb::RecoverGroups,
     ) -> Applied {
-        self.cluster.require(Feature::Recovery)?;
+        self.cluster.require(FrozenRule::Recovery)?;
         let mut cluster = self.cluster.edit()?;
         let mut recovered = BTreeSet::new();
         for choice in &recover.groups {
@@ -51,8 +51,8 @@ impl MetaMachine {
                 recovered.insert(choice.group_id);
             }
         }
-        // A rescue can lose the recreation of a bucket, whose tokens derive from the time. Tokens that also do would outrank
-        // those of a promoted mirror. The catalog may have lost a gateway too, but no mirror exists without a listener.
+        // From cluster version 7, the rescue itself raises the tokens. Below it, a promoted mirror would stay outranked. The
+        // catalog may have lost a gateway too, but no mirror exists without a listener.
         let has_gateways =
             !cluster.remotes.is_empty() || self.nodes.iter().any(|node| !node.gateway_address.is_empty());
         let raises_tokens = !cluster.skipped.is_empty() && !has_gateways;

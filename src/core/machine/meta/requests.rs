@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::cluster::ClusterState;
 use super::stream_table::StreamTable;
 use super::{MetaOutcome, MetaRejection};
 use crate::machine::LoadError;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::limits::{REQUEST_MEMORY_US, REQUESTS_BYTES_MAX, REQUESTS_MAX};
 use crate::wire::internal::v1 as pb;
@@ -20,7 +20,7 @@ const DROPPED_MAX: usize = 1_000;
 /// Returns the maximum number of stored responses. It grows with the number of streams, so that creating many
 /// streams does not block other requests.
 pub(super) fn limit(cluster: &ClusterState, streams: &StreamTable) -> usize {
-    if cluster.has(Feature::RequestLimitPerStream) {
+    if cluster.has(FrozenRule::RequestLimitPerStream) {
         REQUESTS_MAX + streams.count()
     } else {
         REQUESTS_MAX
@@ -233,6 +233,7 @@ pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
         Op::SetAside(set) => return digest_of(15, &set.aside_id),
         Op::EnsureAuditStream(ensure) => return digest_of(16, &ensure.stream_id),
         Op::SetClusterVersion(_)
+        | Op::Migrate(_)
         | Op::UpdateSettings(_)
         | Op::SetMetaVoters(_)
         | Op::ReplaceMetaReplica(_)

@@ -8,12 +8,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use mainstem_protocol::feature::Feature;
+use mainstem_protocol::kv::BucketName;
 
 use super::cluster::ClusterState;
 use super::commit::{Applied, Commit};
 use super::node_table::NodeTable;
 use super::stream_table::StreamTable;
-use super::{MetaMachine, is_live};
+use super::{MetaMachine, is_live, spec_of};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::ShardSink;
 use crate::model::GroupId;
 use crate::model::limits::NODES_MAX;
@@ -95,7 +97,7 @@ impl MetaMachine {
         };
         let mut streams: Vec<_> = self.streams.iter().cloned().collect();
         streams.sort_by_key(|stream| stream.shards.first().map(|place| place.shard_id));
-        let has_tombstones = Feature::Tombstones.is_active(cluster.cluster_version);
+        let has_tombstones = FrozenRule::Tombstones.is_active(cluster.cluster_version);
         let is_new = |stream: &&Arc<pb::StreamRecord>| {
             if has_tombstones {
                 let was_active = stream.state() == StreamState::Active || stream.publish_revision > 0;
@@ -143,7 +145,7 @@ impl MetaMachine {
         self.nodes.keep_rescuer(sink, &mut cluster, by);
         let skipped = self.forget_unconfirmed(sink, &mut cluster);
         cluster.skipped.push(skipped);
-        if self.cluster.has(Feature::Tiering) {
+        if self.cluster.has(FrozenRule::Tiering) {
             cluster.rescued_us = time_us;
         }
         cluster.next_group_id += SKIPPED;
@@ -154,7 +156,25 @@ impl MetaMachine {
             Arc::make_mut(&mut self.audit).skip_ids(sink, SKIPPED);
         }
         self.streams.skip_revisions(sink, time_us);
+        if self.cluster.has(Feature::RisingTokens) {
+            self.raise_fencing_tokens(sink, time_us);
+        }
         Ok(Commit::Cluster(cluster))
+    }
+
+    /// The lost entries may have recreated or restored any bucket, whose tokens then derived from the time.
+    fn raise_fencing_tokens(&mut self, sink: &mut dyn ShardSink, time_us: u64) {
+        let buckets = self
+            .streams
+            .iter()
+            .filter(|stream| BucketName::with_history(spec_of(stream)).is_some());
+        for bucket in Vec::from_iter(buckets.cloned()) {
+            let raised = pb::StreamRecord {
+                fenced_from_us: bucket.fenced_from_us.max(time_us),
+                ..pb::StreamRecord::clone(&bucket)
+            };
+            self.streams.put(sink, raised);
+        }
     }
 }
 

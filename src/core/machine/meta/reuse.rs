@@ -6,14 +6,13 @@
 
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
-
 use super::cluster::ClusterState;
 use super::commit::{Applied, Commit};
 use super::group_table::GroupTable;
 use super::node_table::NodeTable;
 use super::stream_table::StreamTable;
 use super::{MetaOutcome, MetaRejection, filters_of, is_live, spec_of};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::ShardSink;
 use crate::model::{Filter, GroupId};
 use crate::wire::internal::v1 as pb;
@@ -94,24 +93,6 @@ pub fn activation_waits_for<'a>(
 }
 
 impl StreamTable {
-    /// Raises the revision of streams that were removed at cluster version 1, so that their shards are notified of the
-    /// removal.
-    pub fn close_removed(&mut self, sink: &mut dyn ShardSink) {
-        let is_removed = |stream: &&Arc<pb::StreamRecord>| stream.state() == StreamState::Removed && !stream.doomed;
-        let removed: Vec<_> = self.iter().filter(is_removed).cloned().collect();
-        for stream in removed {
-            let revision = stream.next_revision();
-            self.put(
-                sink,
-                pb::StreamRecord {
-                    revision,
-                    publish_revision: revision,
-                    ..pb::StreamRecord::clone(&stream)
-                },
-            );
-        }
-    }
-
     pub fn check_activation(
         &self,
         cluster: &ClusterState,
@@ -119,7 +100,7 @@ impl StreamTable {
         groups: &GroupTable,
         stream: &pb::StreamRecord,
     ) -> Result<(), MetaRejection> {
-        if !cluster.has(Feature::RevisionChecks) {
+        if !cluster.has(FrozenRule::RevisionChecks) {
             return Ok(());
         }
         let wait = activation_waits_for(stream, self.updating(), |group| groups.can_apply(nodes, group));
@@ -136,7 +117,7 @@ impl StreamTable {
         new: &StreamSpec,
     ) -> Result<(), MetaRejection> {
         let added = without(&new.subjects, &spec_of(stream).subjects);
-        if added.is_empty() || !cluster.has(Feature::RevisionChecks) {
+        if added.is_empty() || !cluster.has(FrozenRule::RevisionChecks) {
             return Ok(());
         }
         let spec = StreamSpec {
@@ -175,7 +156,7 @@ impl StreamTable {
 /// The value is unchanged for a stream that was never active, because no node can be publishing to it.
 pub(super) fn next_publish_revision(cluster: &ClusterState, stream: &pb::StreamRecord) -> u64 {
     let was_active = stream.state() == StreamState::Active || stream.publish_revision > 0;
-    if was_active && cluster.has(Feature::RevisionChecks) {
+    if was_active && cluster.has(FrozenRule::RevisionChecks) {
         stream.next_revision()
     } else {
         stream.publish_revision

@@ -4,9 +4,8 @@
 //! catalog could delete messages that the new settings retain, treat a new message as a duplicate, or accept a message
 //! that the new settings reject.
 
-use mainstem_protocol::feature::Feature;
-
 use super::cluster::ClusterState;
+use crate::machine::migrate::FrozenRule;
 use crate::wire::internal::v1 as pb;
 use crate::wire::spec;
 use crate::wire::v1::{DiscardPolicy, StreamSpec};
@@ -48,12 +47,12 @@ pub(super) fn next_loosened_revision(
     new: &StreamSpec,
 ) -> u64 {
     let config = |spec| spec::shard_config(spec, &stream.stream_id, stream.epoch, 0);
-    let is_awaited = if cluster.has(Feature::AwaitAllSettings) {
+    let is_awaited = if cluster.has(FrozenRule::AwaitAllSettings) {
         config(old) != config(new)
     } else {
         is_looser(old, new)
     };
-    if cluster.has(Feature::AwaitLooserSettings) && (is_awaited || stream.rescued_revision != 0) {
+    if cluster.has(FrozenRule::AwaitLooserSettings) && (is_awaited || stream.rescued_revision != 0) {
         stream.next_revision()
     } else {
         stream.loosened_revision

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use mainstem_protocol::feature::Feature;
+use mainstem_protocol::wire::successor::is_unfinished;
 
 use super::cluster::ClusterState;
 use super::commit::{Applied, Commit};
@@ -14,12 +15,13 @@ use super::reuse::{lose_subjects, next_publish_revision};
 use super::shard_settings::next_loosened_revision;
 use super::stream_table::StreamTable;
 use super::{LOST, MetaMachine, MetaOutcome, MetaRejection, accepts_publishes, id_of, is_live, spec_of};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::ShardSink;
 use crate::model::limits::STREAMS_MAX;
 use crate::model::{GroupId, Revision, ShardMap, StreamId};
 use crate::wire::internal::v1 as pb;
+use crate::wire::spec;
 use crate::wire::v1::{StreamSpec, StreamState};
-use crate::wire::{jetstream, spec};
 
 impl MetaMachine {
     pub(super) fn create_stream(
@@ -66,7 +68,7 @@ impl MetaMachine {
             };
         }
         let id = StreamId::parse(&create.stream_id).ok_or_else(|| bad("its id is not 32 hex digits"))?;
-        let is_recreated = self.cluster.has(Feature::RecreatedBuckets)
+        let is_recreated = self.cluster.has(FrozenRule::RecreatedBuckets)
             && create.copy.is_none()
             && cluster.had_bucket(&self.streams, spec);
         let id = if is_recreated {
@@ -106,7 +108,7 @@ impl MetaMachine {
             },
         )?;
         let failover_id = self.streams.failover_of_new_stream(&mut cluster, create);
-        if self.cluster.has(Feature::RecreatedBuckets) {
+        if self.cluster.has(FrozenRule::RecreatedBuckets) {
             self.streams.mark_replaced_buckets(sink, spec);
         }
         let stream = self.streams.put(
@@ -137,7 +139,7 @@ impl MetaMachine {
         let stream = self.streams.by_name(&update.namespace, &update.name)?;
         let name = || update.name.clone();
         let is_other = !update.stream_id.is_empty() && update.stream_id != stream.stream_id;
-        if stream.revision != update.base_revision || (is_other && self.cluster.has(Feature::StreamIdChecks)) {
+        if stream.revision != update.base_revision || (is_other && self.cluster.has(FrozenRule::StreamIdChecks)) {
             return Err(MetaRejection::RevisionMismatch {
                 name: name(),
                 actual: Revision::new(stream.revision),
@@ -148,7 +150,7 @@ impl MetaMachine {
         })?;
         let new = &*self.nodes.fitted(new);
         let old = spec_of(&stream);
-        if let Some(fields) = spec::fixed_difference(old, new, self.cluster.version()) {
+        if let Some(fields) = crate::machine::migrate::fixed_difference(old, new, self.cluster.version()) {
             return Err(MetaRejection::Fixed { name: name(), fields });
         }
         let lowered_until_us = super::durability::lowered_after(&stream, new, update);
@@ -158,8 +160,11 @@ impl MetaMachine {
             || old.is_mirrored() != new.is_mirrored();
         let inherited = update.inherited.clone().or_else(|| stream.inherited.clone());
         let declaration = update.declaration.clone().or_else(|| stream.declaration.clone());
-        let awaits_standby =
-            self.cluster.has(Feature::CompleteCopies) && new.is_mirrored() && spec::changes_confirmed(old, new);
+        let goes_live =
+            Feature::Successors.is_active(self.cluster.version()) && is_unfinished(old) && !is_unfinished(new);
+        let awaits_standby = self.cluster.has(FrozenRule::CompleteCopies)
+            && new.is_mirrored()
+            && (goes_live || spec::changes_confirmed(old, new));
         let settings_revision = match update.settings_revision {
             Some(theirs) => theirs,
             None if awaits_standby => stream.settings_revision.wrapping_add(1),
@@ -186,10 +191,18 @@ impl MetaMachine {
             let why = fault.to_string();
             return Err(MetaRejection::BadSpec { why });
         }
-        self.streams.check_overlap(new, Some(id_of(&stream)))?;
+        let predecessor = match &update.predecessor {
+            Some(predecessor) => Some(self.exchange_subjects(&stream, new, predecessor)?),
+            None => {
+                self.streams.check_overlap(new, Some(id_of(&stream)))?;
+                None
+            }
+        };
         self.cluster.check_tiered(new)?;
-        self.streams
-            .check_added(&self.cluster, &self.nodes, &self.groups, &stream, new)?;
+        if predecessor.is_none() {
+            self.streams
+                .check_added(&self.cluster, &self.nodes, &self.groups, &stream, new)?;
+        }
         if new.replicas == 0 {
             return Err(MetaRejection::BadSpec {
                 why: "it has no replicas".into(),
@@ -219,6 +232,9 @@ impl MetaMachine {
                 replicas: &[],
             };
             shards.extend(self.placer().place_shards(sink, cluster, (new, old.shards), absent)?);
+        }
+        if let Some(predecessor) = predecessor {
+            self.streams.put(sink, predecessor);
         }
         self.groups.retarget(sink, &stream, new);
         let (publish_revision, former_subjects) = lose_subjects(&self.cluster, &stream, new);
@@ -272,14 +288,14 @@ impl MetaMachine {
         self.access.check_stream_quota(&self.streams, &undelete.namespace)?;
         self.streams.check_overlap(spec_of(&stream), None)?;
         let is_lost = |place: &pb::ShardPlacement| !self.groups.can_apply(&self.nodes, GroupId::new(place.group_id));
-        if self.cluster.has(Feature::RevisionChecks) && stream.shards.iter().any(is_lost) {
+        if self.cluster.has(FrozenRule::RevisionChecks) && stream.shards.iter().any(is_lost) {
             return Err(MetaRejection::WrongState {
                 name: name(),
                 state: LOST,
             });
         }
         // Acks wait until the standby has the next revision, from which it knows that a delayed removal notice is outdated.
-        let awaits_standby = self.cluster.has(Feature::CompleteCopies)
+        let awaits_standby = self.cluster.has(FrozenRule::CompleteCopies)
             && spec_of(&stream).is_mirrored()
             && accepts_publishes(stream.copy.as_ref());
         // The stream returns to the "creating" state, because it may have been removed before all its shards existed.
@@ -357,11 +373,11 @@ impl MetaMachine {
         let Ok(mut cluster) = self.cluster.edit() else {
             return Ok(Commit::Done(MetaOutcome::StreamForgotten(stream)));
         };
-        if self.cluster.has(Feature::RecreatedBuckets) {
+        if self.cluster.has(FrozenRule::RecreatedBuckets) {
             cluster.remember_deleted_bucket(spec_of(&stream));
         }
         // The tier may have the last copy of a lost shard, whose recovery also needs the stream's other shards.
-        if !has_lost_shard || !self.cluster.has(Feature::TierRecovery) {
+        if !has_lost_shard || !self.cluster.has(FrozenRule::TierRecovery) {
             cluster.add_tier_tombstones(&stream);
         }
         // The deleted shards may have been the last in shared groups that have permanently lost their quorum. Those
@@ -402,24 +418,6 @@ impl StreamTable {
         Ok(Commit::Revision(MetaOutcome::StreamActivated(stream)))
     }
 
-    /// Removes the NATS settings that contain `republish` before cluster version 4 gives it an effect. Earlier releases
-    /// stored it only as a client's own metadata, without checking the client's rights on the destination.
-    pub fn remove_unchecked_republish(&mut self, sink: &mut dyn ShardSink) {
-        let has_republish =
-            |stream: &&Arc<pb::StreamRecord>| jetstream::config_with_republish(spec_of(stream)).is_some();
-        let streams: Vec<_> = self.iter().filter(has_republish).cloned().collect();
-        for stream in streams {
-            let mut changed = pb::StreamRecord::clone(&stream);
-            changed.revision = stream.next_revision();
-            changed
-                .spec
-                .get_or_insert_default()
-                .metadata
-                .remove(jetstream::CONFIG_KEY);
-            self.put(sink, changed);
-        }
-    }
-
     pub fn remove(
         &mut self,
         sink: &mut dyn ShardSink,
@@ -429,7 +427,7 @@ impl StreamTable {
     ) -> Applied {
         let stream = self.by_name(&remove.namespace, &remove.name)?;
         let is_other = !remove.stream_id.is_empty() && remove.stream_id != stream.stream_id;
-        if is_other && cluster.has(Feature::StreamIdChecks) {
+        if is_other && cluster.has(FrozenRule::StreamIdChecks) {
             return Err(MetaRejection::NotFound {
                 name: remove.name.clone(),
             });
@@ -473,7 +471,7 @@ impl StreamTable {
             spec.namespace == undelete.namespace && spec.name == undelete.name
         };
         let is_better = |stream: &pb::StreamRecord| {
-            cluster.has(Feature::RestorableUndelete) && can_restore(cluster, stream, time_us)
+            cluster.has(FrozenRule::RestorableUndelete) && can_restore(cluster, stream, time_us)
         };
         let stream = match &undelete.stream_id {
             Some(id) => self.by_id(id).ok().filter(|stream| is_meant(&stream)),
@@ -498,7 +496,7 @@ impl StreamTable {
 /// (`doomed`), so that one node's fast clock cannot end the grace period. At version 1, the end of the grace period
 /// is compared with `time_us`.
 fn can_restore(cluster: &ClusterState, stream: &pb::StreamRecord, time_us: u64) -> bool {
-    !stream.doomed && (cluster.has(Feature::ExplicitGraceEnd) || stream.removed_until_us > time_us)
+    !stream.doomed && (cluster.has(FrozenRule::ExplicitGraceEnd) || stream.removed_until_us > time_us)
 }
 
 fn wrong_state(stream: &pb::StreamRecord) -> MetaRejection {

@@ -1,11 +1,10 @@
 //! The location of the cluster's tier, and the tombstones of shards whose objects must be deleted.
 
-use mainstem_protocol::feature::Feature;
-
 use super::cluster::ClusterState;
 use super::commit::{Applied, Commit};
 use super::stream_table::StreamTable;
 use super::{MetaRejection, spec_of};
+use crate::machine::migrate::FrozenRule;
 use crate::wire::internal as pb;
 use crate::wire::v1::StreamSpec;
 
@@ -46,11 +45,11 @@ impl ClusterState {
     }
 
     pub fn update_tier(&self, streams: &StreamTable, update: &pb::UpdateTier) -> Applied {
-        self.require(Feature::Tiering)?;
+        self.require(FrozenRule::Tiering)?;
         let bad = |why: String| Err(MetaRejection::BadSettings { why });
         let mut cluster = self.edit()?;
         if let Some(expected) = update.unset_at_revisions {
-            self.require(Feature::TierRecovery)?;
+            self.require(FrozenRule::TierRecovery)?;
             let tiered = streams.iter().filter(|stream| stream.uses_tier());
             if tiered_revisions(tiered.map(|stream| stream.revision)) != expected {
                 return bad("a tiered stream has changed; repeat the command".into());
@@ -79,7 +78,7 @@ impl ClusterState {
             tier.location.clone_from(location);
         }
         if let Some(next) = &update.next_location {
-            self.require(Feature::TierRecovery)?;
+            self.require(FrozenRule::TierRecovery)?;
             tier.next_location.clone_from(next);
             tier.move_id = update.move_id;
         }

@@ -7,13 +7,12 @@
 
 use std::ops::Range;
 
-use mainstem_protocol::feature::Feature;
-
 use super::cluster::ClusterState;
 use super::commit::{Applied, Commit};
 use super::group_table::GroupTable;
 use super::stream_table::StreamTable;
 use super::{MetaRejection, spec_of};
+use crate::machine::migrate::FrozenRule;
 use crate::model::{GroupId, NodeId, ReplicaId, ShardId};
 use crate::wire::internal::v1 as pb;
 
@@ -77,7 +76,7 @@ impl GroupTable {
     /// Adds the tombstones of the current change to the cluster record that is about to be written.
     pub fn add_tombstones(&mut self, cluster: &mut pb::ClusterRecord) {
         let dropped = self.take_deleted();
-        if !Feature::Tombstones.is_active(cluster.cluster_version) {
+        if !FrozenRule::Tombstones.is_active(cluster.cluster_version) {
             return;
         }
         match &mut cluster.tombstones {

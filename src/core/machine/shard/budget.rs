@@ -2,8 +2,7 @@
 
 use std::collections::HashSet;
 
-use mainstem_protocol::feature::Feature;
-
+use crate::machine::migrate::FrozenRule;
 use crate::model::batch::BatchHeader;
 use crate::model::limits::{EXPIRE_SUBJECTS_MAX, TRIM_BATCHES_MAX, TRIM_BYTES_MAX, TRIM_RECORDS_MAX};
 use crate::model::{Sequence, StoredBatch};
@@ -56,7 +55,7 @@ impl WorkBudget {
     pub fn to_completion(batches_max: usize) -> Self {
         Self {
             must_complete: true,
-            ..Self::new(Feature::UniformWorkLimit.version(), batches_max)
+            ..Self::new(FrozenRule::UniformWorkLimit.version(), batches_max)
         }
     }
 
@@ -68,7 +67,7 @@ impl WorkBudget {
     pub fn add(&mut self, batch: &StoredBatch) {
         self.batches += 1;
         self.records += batch.record_count as usize;
-        let header = if Feature::UniformWorkLimit.is_active(self.level) {
+        let header = if FrozenRule::UniformWorkLimit.is_active(self.level) {
             BatchHeader::peek(&batch.batch).ok()
         } else {
             None
@@ -91,7 +90,7 @@ impl WorkBudget {
 
     /// Returns how many more subjects the log entry may look up.
     pub fn subjects_left(&self) -> usize {
-        if Feature::RecordWorkLimit.is_active(self.level) {
+        if FrozenRule::RecordWorkLimit.is_active(self.level) {
             EXPIRE_SUBJECTS_MAX.saturating_sub(self.subjects)
         } else {
             usize::MAX
@@ -107,7 +106,7 @@ impl WorkBudget {
     pub fn has_reached_read_limit(&self) -> bool {
         self.batches >= self.batches_max
             || self.bytes >= TRIM_BYTES_MAX
-            || (Feature::RecordWorkLimit.is_active(self.level) && self.records >= TRIM_RECORDS_MAX)
+            || (FrozenRule::RecordWorkLimit.is_active(self.level) && self.records >= TRIM_RECORDS_MAX)
     }
 }
 

@@ -1,8 +1,7 @@
 //! A shard's state for mirrored durability, on the writer and on the standby.
 
-use mainstem_protocol::feature::Feature;
-
 use super::ShardMachine;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::ShardSink;
 use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
@@ -62,7 +61,7 @@ impl Confirmations {
             .check
             .zip(epoch)
             .is_some_and(|(check, epoch)| check.takeover_rank != epoch.takeover_rank());
-        if !Feature::CompleteCopies.is_active(level) {
+        if !FrozenRule::CompleteCopies.is_active(level) {
             CopyCompleteness::Unspecified
         } else if self.check.is_some_and(|check| {
             matches!(
@@ -219,7 +218,7 @@ impl ShardMachine {
     /// Withholds a mirror's further confirmations until its tail reaches `complete_at`.
     pub(super) fn await_replacements(&mut self, level: u32, complete_at: u64) {
         // After a failover, the new origin may never reach the tail that the previous one named.
-        let may_lower = Feature::CompleteCopies.is_active(level) && complete_at > 0;
+        let may_lower = FrozenRule::CompleteCopies.is_active(level) && complete_at > 0;
         if may_lower || complete_at > self.confirmation.complete_at {
             self.confirmation.last_complete = self.replaced_tail().get();
             self.confirmation.complete_at = complete_at;

@@ -2,13 +2,12 @@
 
 use std::ops::Range;
 
-use mainstem_protocol::feature::Feature;
-
 use super::ids::deleted::DeletedIds;
 use super::ids::mirrored::OriginIds;
 use super::ids::{IdWindow, MessageId, decode_runs, sequences_of};
 use super::publish::producers::{BatchResponse, Check, Digest, ProducerLimits, Producers};
 use crate::machine::LoadError;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::ShardSink;
 use crate::model::limits::DUPLICATE_IDS_MAX_LEVEL_2;
 use crate::model::{ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
@@ -182,7 +181,7 @@ impl Deduplication {
             idle_us: config.producer_idle_us,
             slowest: self.window,
         };
-        if Feature::Kafka.is_active(level) && crate::wire::kafka::counts_records(stamp.epoch) {
+        if FrozenRule::Kafka.is_active(level) && crate::wire::kafka::counts_records(stamp.epoch) {
             let count = crate::model::batch::BatchHeader::peek(&item.batch).map_or(0, |header| header.count);
             return self
                 .producers
@@ -200,7 +199,7 @@ impl Deduplication {
         response: BatchResponse,
         digest: Digest,
     ) {
-        if Feature::Kafka.is_active(level) && crate::wire::kafka::counts_records(stamp.epoch) {
+        if FrozenRule::Kafka.is_active(level) && crate::wire::kafka::counts_records(stamp.epoch) {
             // A rejection consumes no record sequences. The check has already enforced the limit on producers.
             if matches!(response, BatchResponse::Stored { .. }) {
                 self.producers
@@ -208,7 +207,7 @@ impl Deduplication {
             }
             return;
         }
-        if Feature::SettledResponses.is_active(level) && item.earlier_settled {
+        if FrozenRule::SettledResponses.is_active(level) && item.earlier_settled {
             self.producers.forget_responses(stamp.producer_id);
         }
         self.producers
@@ -234,7 +233,7 @@ impl Deduplication {
     ) -> u64 {
         let time = TimeUs::new(expire.time_us);
         let own = |us: u64| match us {
-            us if Feature::DeduplicationClock.is_active(level) && us > 0 => TimeUs::new(us).min(time),
+            us if FrozenRule::DeduplicationClock.is_active(level) && us > 0 => TimeUs::new(us).min(time),
             _ => time,
         };
         self.window = self.window.max(own(expire.ids_us));
@@ -242,7 +241,7 @@ impl Deduplication {
         self.forget_ids(sink, config);
         let shard = self.shard;
         let idle_by = match expire.producers_us {
-            us if Feature::DeduplicationClock.is_active(level) && us > 0 => self.window.min(own(us)),
+            us if FrozenRule::DeduplicationClock.is_active(level) && us > 0 => self.window.min(own(us)),
             _ => self.window,
         };
         self.producers
@@ -316,7 +315,7 @@ impl Deduplication {
         time: TimeUs,
         earliest: TimeUs,
     ) {
-        if !Feature::DeduplicationClock.is_active(level) {
+        if !FrozenRule::DeduplicationClock.is_active(level) {
             (self.window, self.stamped) = (clock, clock);
             return;
         }
@@ -342,7 +341,7 @@ impl Deduplication {
         level: u32,
         mirror: &pb::Mirror,
     ) {
-        if Feature::CompleteCopies.is_active(level)
+        if FrozenRule::CompleteCopies.is_active(level)
             && let Some(length_us) = mirror.duplicate_window_us
             && length_us != self.origin_window_us
         {
@@ -356,7 +355,7 @@ impl Deduplication {
         // writer.
         let last = mirror.batches.last().map(|last| last.append_time_us);
         if last.is_some()
-            || (Feature::MirrorDeduplication.is_active(level) && mirror.dedup.is_some() && mirror.clock_us > 0)
+            || (FrozenRule::MirrorDeduplication.is_active(level) && mirror.dedup.is_some() && mirror.clock_us > 0)
         {
             let time = TimeUs::new(mirror.clock_us.max(last.unwrap_or(0)));
             self.advance_window(sink, config, clock, level, time, time);
@@ -384,7 +383,7 @@ impl Deduplication {
     /// Counts the ID of a mirrored message as purged, because the origin has forgotten it. A mirror of this copy would
     /// otherwise take the ID from the batch.
     pub fn count_skipped_id(&mut self, level: u32) {
-        self.ids_purged += u64::from(Feature::CompleteCopies.is_active(level));
+        self.ids_purged += u64::from(FrozenRule::CompleteCopies.is_active(level));
     }
 
     /// See [`IdWindow::insert_mirrored`].
@@ -494,7 +493,7 @@ impl Deduplication {
         };
         // After a clock was ahead, append times stop advancing until real time catches up, and message IDs stop
         // expiring. To bound their number, also enforce the highest limit that the origin can have.
-        let configured = if Feature::IdFingerprints.is_active(level) {
+        let configured = if FrozenRule::IdFingerprints.is_active(level) {
             config.duplicate_ids_max
         } else {
             0

@@ -101,7 +101,7 @@ impl Epochs {
     }
 
     /// Returns the sequences that recoveries and forced promotions have left unused, in ascending order.
-    pub fn gaps(&self) -> impl Iterator<Item = Range<u64>> {
+    pub fn gaps(&self) -> impl DoubleEndedIterator<Item = Range<u64>> {
         let recovered = self.0.iter().filter(|epoch| epoch.skipped > 0);
         recovered.map(|epoch| epoch.start..epoch.start + epoch.skipped)
     }
@@ -110,6 +110,12 @@ impl Epochs {
     pub fn after_gaps(&self, next: u64) -> u64 {
         self.gaps()
             .fold(next, |next, gap| if gap.contains(&next) { gap.end } else { next })
+    }
+
+    /// Returns the end of the used sequences below `end`, which differs from `end` if a [gap](Self::gaps) precedes it.
+    pub fn before_gaps(&self, end: Sequence) -> Sequence {
+        let skip = |end: u64, gap: Range<u64>| if end <= gap.end { end.min(gap.start) } else { end };
+        Sequence::new(self.gaps().rev().fold(end.get(), skip))
     }
 
     /// Returns how many of these sequences are in a [gap](Self::gaps).

@@ -7,6 +7,7 @@ use super::budget::WorkBudget;
 use super::retention::markers::ExpiredSubjects;
 use super::schedules::{Delivery, Renewals};
 use super::store::trim::Trimmed;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::outcome::ExpireOutcome;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::{Term, TimeUs};
@@ -111,7 +112,7 @@ impl ShardMachine {
         // Use the entry's time rather than the shard's clock, so that messages do not expire early if an earlier
         // leader's clock was ahead.
         let is_current =
-            !Feature::StaleExpiry.is_active(level) || expire.revision == 0 || expire.revision == self.revision.get();
+            !FrozenRule::StaleExpiry.is_active(level) || expire.revision == 0 || expire.revision == self.revision.get();
         let mut renewals = Renewals::default();
         let renews = Feature::LastingSchedules.is_active(level)
             && self.schedules.has_timers()
@@ -144,7 +145,7 @@ impl ShardMachine {
                     .retention
                     .compact(view, sink, &mut shard.store, &shard.config, TimeUs::new(expire.due_us))
             })?;
-        if Feature::CompleteCopies.is_active(level) && self.config.allow_rollup {
+        if FrozenRule::CompleteCopies.is_active(level) && self.config.allow_rollup {
             emptied.finish_rollups(view, sink, &mut self.store, epoch_start)?;
         }
         self.retention
@@ -190,7 +191,7 @@ impl ShardMachine {
         // An inherited schedule that the origin has displaced could overwrite the message that displaced it.
         let is_inheriting =
             self.retention.is_trimming_history(&self.store) && self.store.excess.end <= self.mirror.epoch_start().get();
-        if is_inheriting && Feature::CompleteCopies.is_active(level) {
+        if is_inheriting && FrozenRule::CompleteCopies.is_active(level) {
             return Ok(Delivery::default());
         }
         self.at_level(level, |shard| {

@@ -24,15 +24,16 @@ mod publish;
 mod purge;
 mod resync;
 mod retention;
+mod role;
 mod schedules;
 mod store;
 mod timers;
 
-use mainstem_protocol::feature::Feature;
 use prost::Message as _;
 
 use crate::machine::LoadError;
 use crate::machine::advisories::AdvisoryQueue;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::outcome::UpdateOutcome;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::{Epoch, GroupId, Revision, Sequence, ShardId, StreamId, TimeUs};
@@ -64,6 +65,7 @@ pub use moving::AdoptFault;
 pub use publish::producers::batch_digest;
 pub use schedules::timing::Timing;
 pub use store::times::{TIME_INDEX_PREFIX, indexed_time};
+pub use timers::positions;
 
 /// The state machine of one shard.
 ///
@@ -84,6 +86,7 @@ pub struct ShardMachine {
     mirror: MirrorState,
     confirmation: pb::Confirmation,
     consumers: ConsumerTable,
+    consumer_versions: pb::ConsumerSetVersions,
     advisories: AdvisoryQueue,
     sources: SourcePositions,
     holds: Holds,
@@ -99,6 +102,8 @@ impl ShardMachine {
         config.consumers_predate_promotion = false;
         // A recovery can repeat a lost creation. Its update must then still count as new.
         config.recovery_mark = 0;
+        // The creation may be below level 7. Each later epoch arrives with an update.
+        config.epoch_number = 0;
         let mut machine = Self {
             group,
             revision: Revision::new(0),
@@ -110,6 +115,7 @@ impl ShardMachine {
             mirror: MirrorState::default(),
             confirmation: pb::Confirmation::default(),
             consumers: ConsumerTable::default(),
+            consumer_versions: pb::ConsumerSetVersions::default(),
             advisories: AdvisoryQueue::default(),
             sources: SourcePositions::default(),
             holds: Holds::load(&config, &[]),
@@ -160,6 +166,7 @@ impl ShardMachine {
             mirror: MirrorState::load(record.epochs),
             confirmation: record.confirmation.unwrap_or_default(),
             consumers: ConsumerTable::with_removed(record.removed_consumers),
+            consumer_versions: record.consumer_versions.unwrap_or_default(),
             advisories: AdvisoryQueue::default(),
             rollups: RollupState::default(),
             config,
@@ -306,7 +313,7 @@ impl ShardMachine {
             return Ok(UpdateOutcome::Stale);
         }
         let old_revision = std::mem::replace(&mut self.revision, revision);
-        if Feature::CompleteCopies.is_active(level) {
+        if FrozenRule::CompleteCopies.is_active(level) {
             self.remember_replacements(&config);
             if config.epoch_mark != self.config.epoch_mark {
                 // Each cluster numbers its own revisions.
@@ -321,42 +328,18 @@ impl ShardMachine {
         }
         self.retention.configure(&self.config, &config, level);
         self.store.configure(&config);
-        if Feature::HistoryEdits.is_active(level) {
+        if FrozenRule::HistoryEdits.is_active(level) {
             self.retention
                 .configure_history(&mut self.store, &self.config, &config, level);
         }
-        let did_await = self.config.awaits_consumers;
-        let did_predate = self.config.consumers_predate_promotion;
-        let is_new_recovery = config.recovery_mark != 0 && config.recovery_mark != self.config.recovery_mark;
-        let did_follow = std::mem::replace(&mut self.config, config).follows;
-        self.configure_confirmation();
-        let old_epoch = self.mirror.epochs().newest();
-        self.mirror.begin_epoch(&self.store, &self.config, revision, did_follow);
-        let (epoch, epoch_start) = (self.mirror.epochs().newest(), self.mirror.epoch_start());
-        let new_epoch = (Feature::PromotionCleanup.is_active(level) && epoch != old_epoch).then_some(epoch);
-        let is_promoted = did_follow && !self.config.follows;
-        if is_promoted && Feature::CompleteCopies.is_active(level) {
-            self.resolve_conflicts(sink, is_new_recovery || did_await);
-        }
-        let is_forced = new_epoch.is_some() && self.config.awaits_consumers;
-        if is_new_recovery {
-            self.commit_lost_offsets(sink);
-        }
-        self.set_awaits_consumers(did_await || is_new_recovery || (is_forced && self.may_miss_consumers(level)));
-        let has_missed_writer = is_new_recovery && old_revision.get() < self.config.role_revision;
-        self.config.consumers_predate_promotion = (is_promoted || has_missed_writer || did_predate)
-            && self.config.consumer_wait().can_end()
-            && Feature::CompleteCopies.is_active(level);
-        let takes_over = is_promoted || (is_forced && !self.config.follows);
-        if takes_over && self.config.awaits_consumers && Feature::CompleteCopies.is_active(level) {
-            self.retention.suspend_limits();
-        }
-        self.switch_consumers(sink, level, did_follow, new_epoch);
+        let transition = self.change_role(sink, level, old_revision, config);
+        let (is_promoted, new_epoch) = (transition.is_promotion(), transition.new_epoch());
+        let epoch_start = self.mirror.epoch_start();
         self.configure_holds();
         if new_epoch.is_some() {
             self.retention.inherit_surplus(&self.store, epoch_start);
         }
-        if is_promoted && !Feature::CopiedTimers.is_active(level) {
+        if is_promoted && !FrozenRule::CopiedTimers.is_active(level) {
             self.schedules.assume_delivered(self.clock);
         }
         self.dedup.configure(sink, &self.config);
@@ -422,6 +405,7 @@ impl ShardMachine {
             resync: self.resync,
             confirmation: Some(self.confirmation).filter(|state| *state != pb::Confirmation::default()),
             removed_consumers: self.consumers.removed().to_vec(),
+            consumer_versions: Some(self.consumer_versions).filter(|all| *all != pb::ConsumerSetVersions::default()),
             ..pb::ShardRecord::default()
         };
         self.store.save(&mut record);

@@ -1,16 +1,14 @@
 //! Purges messages on request: up to a sequence, all but the last N, or by subject.
 
-use mainstem_protocol::feature::Feature;
-
 use super::ShardMachine;
 use super::store::read::Keep;
 use super::store::trim::Rule;
+use crate::machine::migrate::{FrozenRule, check_filter_length};
 use crate::machine::outcome::{PurgeOutcome, PurgeRejection};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::Sequence;
 use crate::model::subject::Filter;
 use crate::wire::internal::v1 as pb;
-use crate::wire::raised_limits::check_length;
 
 impl ShardMachine {
     /// Applies a purge. A rejected purge returns `Ok(Err(_))` and changes nothing. The work is bounded, so the outcome
@@ -28,14 +26,14 @@ impl ShardMachine {
         if let Some(denied) = self.check_purge_allowed(purge) {
             return Ok(Err(denied));
         }
-        if Feature::MessageDeletion.is_active(level)
+        if FrozenRule::MessageDeletion.is_active(level)
             && let Some(sequence) = purge.only_sequence
         {
             return self.delete_one(view, sink, level, sequence).map(Ok);
         }
         let filter = match purge.filter.as_str() {
             "" => None,
-            text => match check_length(text.len(), level).and_then(|()| Filter::parse(text)) {
+            text => match check_filter_length(text.len(), level).and_then(|()| Filter::parse(text)) {
                 Ok(filter) => (!filter.is_all()).then_some(filter),
                 Err(error) => return Ok(Err(error.into())),
             },
@@ -61,22 +59,23 @@ impl ShardMachine {
                 }
             },
         };
-        if purge.keep.is_some_and(|keep| keep > 0) && Feature::CompleteCopies.is_active(level) {
+        if purge.keep.is_some_and(|keep| keep > 0) && FrozenRule::CompleteCopies.is_active(level) {
             // The kept messages take the place of the purged ones.
             self.note_replacements(self.store.tail().get());
         }
         let before = self.store.messages();
-        let deletes_values = Feature::WatchResync.is_active(level) && self.begin_purge(view, filter.as_ref(), below)?;
+        let deletes_values =
+            FrozenRule::WatchResync.is_active(level) && self.begin_purge(view, filter.as_ref(), below)?;
         let next = match filter {
             None => {
                 // Nothing is purged if `keep` covers all messages.
                 let purges_any = purge.keep.is_none() || below > self.store.floor();
                 let trimmed = self.store.trim(view, sink, Rule::Below(below), &mut work)?;
                 let gone = below.min(self.store.floor());
-                if Feature::CompleteCopies.is_active(level) && purges_any {
+                if FrozenRule::CompleteCopies.is_active(level) && purges_any {
                     self.confirmation.purged_below = self.confirmation.purged_below.max(gone.get());
                 }
-                if Feature::PurgeForgetsIds.is_active(level) && purges_any {
+                if FrozenRule::PurgeForgetsIds.is_active(level) && purges_any {
                     self.dedup
                         .purge_ids(sink, |ids, rewrite| ids.purge_below(gone, rewrite));
                     self.dedup.forget_ids(sink, &self.config);
@@ -92,7 +91,7 @@ impl ShardMachine {
                 let next = self
                     .store
                     .delete_matching(view, sink, &filter, from..below, &mut work, &mut gone)?;
-                if Feature::PurgeForgetsIds.is_active(level) {
+                if FrozenRule::PurgeForgetsIds.is_active(level) {
                     self.dedup.purge_ids(sink, |ids, rewrite| ids.purge(&gone, rewrite));
                 }
                 next

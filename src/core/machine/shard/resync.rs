@@ -1,9 +1,8 @@
 //! Tracks the deletions that a watch cannot observe as a delete marker, so that watches reload the current values.
 
-use mainstem_protocol::feature::Feature;
-
 use super::ShardMachine;
 use super::store::single;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::{ShardView, ViewError};
 use crate::model::Sequence;
 use crate::model::instruction::is_removal;
@@ -18,7 +17,7 @@ impl ShardMachine {
     }
 
     pub(super) fn invalidate_watches(&mut self, level: u32) {
-        if Feature::WatchResync.is_active(level) {
+        if FrozenRule::WatchResync.is_active(level) {
             self.resync.get_or_insert_default().purges += 1;
         }
     }

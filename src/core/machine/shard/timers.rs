@@ -17,7 +17,7 @@ pub(super) fn push_sequence(ranges: &mut Vec<Range<u64>>, sequence: u64) {
 }
 
 /// Expands `(start, length)` pairs into ascending positions in a batch of `count` records.
-pub(super) fn positions(runs: &[u32], count: u32) -> impl DoubleEndedIterator<Item = u32> {
+pub fn positions(runs: &[u32], count: u32) -> impl DoubleEndedIterator<Item = u32> {
     let run = move |&[start, length]: &[u32; 2]| start..start.saturating_add(length).min(count);
     runs.as_chunks().0.iter().flat_map(run)
 }

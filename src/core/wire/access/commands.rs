@@ -9,12 +9,8 @@ use crate::wire::v1::{self, Action};
 
 /// Quotes a word for a POSIX shell, unless it needs no quotes.
 fn quote(word: &str) -> Cow<'_, str> {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./@".contains(c);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        Cow::Borrowed(word)
-    } else {
-        Cow::Owned(format!("'{}'", word.replace('\'', r"'\''")))
-    }
+    let quoted = shlex::Quoter::new().allow_nul(true).quote(word);
+    quoted.expect("only NUL cannot be quoted")
 }
 
 /// Formats an option. A value that starts with `-` is attached with `=`, so that it is not parsed as another option.

@@ -82,7 +82,6 @@ pub enum GrantError {
     Subject { position: usize, error: SubjectError },
     #[error("an API key was given in place of a subject filter")]
     SubjectIsKey,
-    /// Grants are shared with linked clusters, which may run an earlier release.
     #[error("a subject filter of a grant can have at most {SHORT_SUBJECT_BYTES_MAX} bytes; use a wildcard")]
     SubjectTooLong,
     #[error("a grant can have at most {GRANT_SUBJECTS_MAX} subject filters; use wildcards to combine them")]

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::{
     FRAME_BATCHES_MAX, FRAME_BYTES, FormatError, MAGIC, OUTLINE_OVERHEAD_BYTES, SEGMENT_BATCHES_MAX, SEGMENT_BYTES,
-    SEGMENT_OUTLINE_BYTES_MAX, compress, decode_frame, frame_batches, parse, span, split_holes,
+    SEGMENT_OUTLINE_BYTES_MAX, compress, decode_frame, frame_batches, parse, skeletons, span, split_holes,
 };
 use crate::model::batch::BatchView;
 use crate::model::{Sequence, StoredBatch};
@@ -86,6 +86,8 @@ pub struct Segment {
 #[derive(Debug, Default)]
 pub struct SegmentBuilder {
     generation: u64,
+    /// Whether to replace the padded tombstones in the skeletons of other segments.
+    completes_tombstones: bool,
     content: Vec<u8>,
     /// The header of each frame's record, with its outline. A record without an outline is kept as it is.
     records: Vec<(StoredBatch, Option<pb::Outline>)>,
@@ -109,6 +111,18 @@ fn erased(batch: StoredBatch, holes: Vec<u32>, floor: Sequence) -> Result<pb::Mi
     Ok(batch)
 }
 
+/// Returns the compressed skeletons of the outline `record`, with the complete tombstones of its `batches`.
+fn skeletons_with_tombstones(record: &StoredBatch, batches: &[pb::MirroredBatch]) -> Result<Bytes, FormatError> {
+    let mut completed = Vec::new();
+    for (skeleton, batch) in skeletons(record)?.iter().zip(batches) {
+        let mut skeleton = pb::MirroredBatch::new(skeleton.clone(), Vec::new());
+        let batch = BatchView::trusted(batch.batch.clone())?;
+        skeleton.batch = BatchView::trusted(skeleton.batch)?.with_tombstones_of(&batch)?;
+        completed.push(skeleton);
+    }
+    Ok(compress(completed)?.into())
+}
+
 fn expanded_bytes(view: &BatchView) -> usize {
     view.body_bytes().max(view.encoded().len())
 }
@@ -117,8 +131,17 @@ impl SegmentBuilder {
     pub fn new(generation: u64) -> Self {
         Self {
             generation,
+            totals: pb::ObjectTotals {
+                has_whole_tombstones: true,
+                ..pb::ObjectTotals::default()
+            },
             ..Self::default()
         }
+    }
+
+    /// Makes [`push_frame`](Self::push_frame) replace padded tombstones. The segment's command must then rescan them.
+    pub fn complete_tombstones(&mut self) {
+        self.completes_tombstones = true;
     }
 
     pub fn is_full(&self) -> bool {
@@ -196,6 +219,7 @@ impl SegmentBuilder {
         source: &[u8],
     ) -> Result<(), FormatError> {
         let mut outline = parse(&record)?;
+        let is_padded = !outline.totals.is_some_and(|totals| totals.has_whole_tombstones);
         let mut content = Vec::new();
         if (holes.len() as u64) < record.stored_count() {
             let frame = source.get(outline.offset as usize..(outline.offset + outline.length) as usize);
@@ -205,6 +229,11 @@ impl SegmentBuilder {
                 self.totals.erased += batch.deleted.len() as u64;
                 self.totals.bytes += expanded_bytes(&BatchView::trusted(batch.batch.clone())?) as u64;
                 batches.push(batch);
+            }
+            if is_padded && self.completes_tombstones {
+                outline.skeletons = skeletons_with_tombstones(&record, &batches)?;
+            } else if is_padded {
+                self.totals.has_whole_tombstones = false;
             }
             content = compress(batches)?;
         } else {

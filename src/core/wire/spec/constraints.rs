@@ -2,11 +2,10 @@
 
 use super::SpecError;
 use crate::model::Filter;
+use crate::model::limits::FILTERS_BYTES_MAX;
 use crate::model::subject::validate_subject;
 use crate::model::transform::Transform;
 use crate::wire::kafka::key_prefix;
-use crate::wire::options::Value;
-use crate::wire::raised_limits::check_total_length;
 use crate::wire::v1::partitioning::By;
 use crate::wire::v1::{DiscardPolicy, RetentionPolicy, StreamSpec, SubjectTransform};
 
@@ -245,9 +244,14 @@ pub(super) fn normalise_transform(transform: Option<&SubjectTransform>) -> Resul
     Ok(Some(transform.clone()))
 }
 
-/// Formats a transform in command-line notation, such as "orders.*=eu.orders.*", or "none".
-pub fn transform_text(transform: Option<&SubjectTransform>) -> String {
-    Value::Transform(transform).to_string()
+/// Checks the total length of a list of filters.
+pub fn check_total_length(field: &str, filters: &[String]) -> Result<(), SpecError> {
+    let bytes: usize = filters.iter().map(String::len).sum();
+    if bytes > FILTERS_BYTES_MAX {
+        let why = format!("they have {bytes} bytes in total; at most {FILTERS_BYTES_MAX} are allowed");
+        return Err(SpecError::new(field, why));
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -332,7 +336,6 @@ mod tests {
         let plain = normalise(&spec(|_| ())).expect("valid");
         let same = spec(|s| (s.first_sequence, s.transform) = (1, transform("a", "")));
         assert_eq!(difference(&plain, &normalise(&same).expect("valid")), None);
-        assert!(super::super::newer_settings(&plain).is_empty());
     }
 
     #[test]
@@ -342,7 +345,6 @@ mod tests {
         for path in all {
             let wanted = spec(|s| (s.sealed, s.deny_delete, s.deny_purge) = (true, true, true));
             let set = apply_mask(&plain, &wanted, [path]).expect("valid");
-            assert_eq!(super::super::newer_settings(&set), [path]);
             assert!(changes_rules(&plain, &set) && permanent_setting_error(&plain, &set).is_none());
             assert_eq!(permanent_setting_error(&set, &plain).expect(path).field, path);
             let shorter = spec(|s| s.limits.get_or_insert_default().max_age_us = Some(1_000_000));

@@ -2,7 +2,7 @@
 
 use super::timed::MARKER_TTL_MIN_US;
 use super::{
-    apply_mask, as_declared, fields, for_level, is_fixed, normalise, permanent_setting_error, with_queue_default,
+    apply_mask, as_declared, fields, is_fixed, normalise, permanent_setting_error, supported_at, with_queue_default,
 };
 use crate::model::limits::{
     DUPLICATE_IDS_MAX, DUPLICATE_WINDOW_MAX_US, FIRST_SEQUENCE_MAX, MAX_AGE_MIN_US, MESSAGE_BYTES_MAX, PER_SUBJECT_MAX,
@@ -52,7 +52,7 @@ pub(super) fn bounded(spec: &StreamSpec) -> Vec<Bounded> {
 /// Describes why `requested` is invalid at a feature level, or how it differs from the `current` stream.
 pub fn create_details(current: Option<&StreamSpec>, requested: &StreamSpec, level: u32) -> Option<Details> {
     let requested = &with_queue_default(requested, current, level);
-    Some(match normalise(requested).and_then(|spec| for_level(spec, level)) {
+    Some(match normalise(requested).and_then(|spec| supported_at(spec, level)) {
         Err(error) => invalid(error, bounded(requested)),
         Ok(mut spec) => {
             if requested.replicas == 0 {
@@ -66,7 +66,7 @@ pub fn create_details(current: Option<&StreamSpec>, requested: &StreamSpec, leve
 
 /// Describes why an update of the `current` stream is invalid at a feature level.
 pub fn update_details(current: &StreamSpec, wanted: &StreamSpec, paths: &[String], level: u32) -> Option<Details> {
-    let error = match apply_mask(current, wanted, paths).and_then(|spec| for_level(spec, level)) {
+    let error = match apply_mask(current, wanted, paths).and_then(|spec| supported_at(spec, level)) {
         Ok(spec) => permanent_setting_error(current, &spec)?,
         Err(error) => error,
     };

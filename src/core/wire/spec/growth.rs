@@ -22,7 +22,7 @@ pub fn adds_shards(old: &StreamSpec, new: &StreamSpec) -> bool {
 }
 
 /// Checks that a request may change the number of shards to `shards`.
-pub(super) fn check_change(spec: &StreamSpec, shards: u32) -> Result<(), SpecError> {
+pub fn check_shard_change(spec: &StreamSpec, shards: u32) -> Result<(), SpecError> {
     let why = if shards == spec.shards {
         return Ok(());
     } else if shards < spec.shards {

@@ -1,17 +1,11 @@
-//! The limit on message IDs in the deduplication window. Its default and maximum depend on the cluster version.
-//!
-//! From cluster version 3, the spec of a stream with the default limit leaves `duplicate_ids_max` unset. If the spec
-//! contained the default value, a cluster at an earlier version would reject it as too high and could not mirror the
-//! stream.
+//! The limit on message IDs in the deduplication window. The spec of a stream with the default limit leaves
+//! `duplicate_ids_max` unset.
 
 use mainstem_protocol::feature::Feature;
 
 use super::{SpecError, check_active};
-use crate::model::limits::{
-    DUPLICATE_IDS_DEFAULT, DUPLICATE_IDS_DEFAULT_LEVEL_2, DUPLICATE_IDS_MAX, DUPLICATE_IDS_MAX_LEVEL_2,
-};
+use crate::model::limits::{DUPLICATE_IDS_DEFAULT, DUPLICATE_IDS_DEFAULT_LEVEL_2, DUPLICATE_IDS_MAX};
 use crate::wire::options::{self, STREAM};
-use crate::wire::raised_limits;
 use crate::wire::v1::StreamSpec;
 
 // The default must equal the maximum, because the catalog assumes that unsetting `duplicate_ids_max` raises the limit.
@@ -22,28 +16,13 @@ pub fn ids_max(spec: &StreamSpec) -> u32 {
     spec.duplicate_ids_max.unwrap_or(DUPLICATE_IDS_DEFAULT)
 }
 
-const PER_SUBJECT_MAX_LEVEL_2: u32 = 64;
-
-/// Adapts a normalised spec to the active feature level. Below level 3, the default and maximum of `duplicate_ids_max`
-/// are lower, because shards keep the full text of each message ID in memory. So is the maximum of
-/// `max_per_subject`.
-pub fn for_level(mut spec: StreamSpec, level: u32) -> Result<StreamSpec, SpecError> {
+/// Returns a normalised spec, unless it needs a higher feature level.
+pub fn supported_at(spec: StreamSpec, level: u32) -> Result<StreamSpec, SpecError> {
     check_active(STREAM, &spec, level)?;
-    crate::wire::jetstream::check_version(&spec, level)?;
-    if !Feature::IdFingerprints.is_active(level)
-        && *spec.duplicate_ids_max.get_or_insert(DUPLICATE_IDS_DEFAULT_LEVEL_2) > DUPLICATE_IDS_MAX_LEVEL_2
-    {
-        let why = format!(
-            "a value above {DUPLICATE_IDS_MAX_LEVEL_2} needs cluster version 3; see `mainstem cluster upgrade`"
-        );
-        return Err(SpecError::new("duplicate_ids_max", why));
+    if !Feature::RejectingQueues.is_active(level) && spec.allow_schedules && spec.discard_new_per_subject {
+        let why = "with discard_new_per_subject, it needs cluster version 7; see `mainstem cluster upgrade`";
+        return Err(SpecError::new("allow_schedules", why));
     }
-    if !Feature::LongHistory.is_active(level) && spec.max_per_subject > PER_SUBJECT_MAX_LEVEL_2 {
-        let why =
-            format!("a value above {PER_SUBJECT_MAX_LEVEL_2} needs cluster version 3; see `mainstem cluster upgrade`");
-        return Err(SpecError::new("max_per_subject", why));
-    }
-    raised_limits::check_stream(&spec, level)?;
     Ok(spec)
 }
 

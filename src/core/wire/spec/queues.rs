@@ -57,7 +57,7 @@ pub(super) fn follow_subject_limit(edited: &mut StreamSpec, current: &StreamSpec
 /// Makes a queue that rejects new messages do so at its limit per subject too, unless it has other settings that replace
 /// messages.
 pub fn reject_at_subject_limit(spec: &mut StreamSpec) {
-    let replaces_messages = spec.allow_rollup || spec.allow_schedules || spec.delete_marker_ttl_us.is_some();
+    let replaces_messages = spec.allow_rollup || spec.delete_marker_ttl_us.is_some();
     if spec.is_queue() && discard(spec) == DiscardPolicy::New && spec.max_per_subject > 0 && !replaces_messages {
         spec.discard_new_per_subject = true;
     }

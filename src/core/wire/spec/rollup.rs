@@ -40,7 +40,7 @@ pub(super) fn check(spec: &StreamSpec, by_key: bool) -> Result<(), SpecError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{apply_mask, newer_settings, normalise, permanent_setting_error, shard_config};
+    use super::super::{apply_mask, normalise, permanent_setting_error, shard_config};
     use crate::wire::v1::partitioning::By;
     use crate::wire::v1::{ByKey, DiscardPolicy, Limits, StreamSource, StreamSpec};
 
@@ -52,7 +52,6 @@ mod tests {
             ..StreamSpec::default()
         };
         let normal = normalise(&allowed).expect("valid");
-        assert_eq!(newer_settings(&normal), ["allow_rollup"]);
         assert!(shard_config(&normal, "", 1, 0).allow_rollup);
         let changes: [fn(&mut StreamSpec); 5] = [
             |spec| spec.counters = true,

@@ -147,7 +147,7 @@ fn differences_are_named() {
         Some("shards (1 there, 4 asked); limits.max_bytes (none there, 5 asked)")
     );
     assert_eq!(
-        fixed_difference(&a, &b, 4).as_deref(),
+        differing(&a, &b, is_fixed).as_deref(),
         Some("shards (1 there, 4 asked)")
     );
     let key = normalise(&spec(|s| {
@@ -206,7 +206,7 @@ fn placements_are_normalised_and_compared() {
         difference(&a, &b).as_deref(),
         Some("placement (zone=a,b there, any asked)")
     );
-    assert_eq!(fixed_difference(&a, &b, 4), None);
+    assert_eq!(differing(&a, &b, is_fixed), None);
 }
 
 #[test]
@@ -252,7 +252,7 @@ fn update_mask_selects_fields() {
 
 /// The catalog rejects a log entry that changes a fixed option, so all versions must agree on which options are fixed.
 #[test]
-fn released_options_keep_their_mutability() {
+fn base_options_keep_their_mutability() {
     for option in STREAM.iter().filter(|option| !option.is_added()) {
         assert_eq!(option.is_editable, UPDATABLE.contains(&option.path), "{}", option.path);
     }

@@ -4,21 +4,12 @@ use super::SpecError;
 use crate::model::instruction::MARKER_BYTES;
 use crate::wire::v1::{RetentionPolicy, StreamSpec};
 
-/// Checks `allow_schedules` against the stream's other settings. A scheduled message must always be stored when it is
-/// due, so no setting may reject it.
 fn check_schedules(spec: &StreamSpec) -> Result<(), SpecError> {
-    if !spec.allow_schedules {
-        return Ok(());
+    if spec.allow_schedules && spec.counters {
+        let why = "cannot be combined with counters: a scheduled message has no total and would reset its counter";
+        return Err(SpecError::new("allow_schedules", why));
     }
-    let why = if spec.counters {
-        "cannot be combined with counters: a scheduled message has no total and would reset its counter"
-    } else if spec.discard_new_per_subject {
-        "cannot be combined with discard_new_per_subject: a due message cannot be rejected because its subject \
-             is full"
-    } else {
-        return Ok(());
-    };
-    Err(SpecError::new("allow_schedules", why))
+    Ok(())
 }
 
 const FIELD: &str = "delete_marker_ttl_us";

@@ -32,6 +32,20 @@ pub struct RecordView<'a> {
     pub size: u32,
 }
 
+impl<'a> RecordView<'a> {
+    /// Returns the fields of a copy that has other headers.
+    pub fn with_headers(&self, headers: &'a [(&'a str, &'a [u8])]) -> super::RecordFields<'a> {
+        super::RecordFields {
+            subject: self.subject,
+            key: self.key,
+            message_id: self.message_id,
+            event_time: self.event_time,
+            headers,
+            payload: self.payload,
+        }
+    }
+}
+
 /// The fields of a record that the state machine needs. Cheaper to decode than a [`RecordView`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordBrief<'a> {

@@ -4,10 +4,9 @@
 //! therefore means "unchanged", unless the sender shows that it knows the option.
 
 use super::SpecOption;
-use crate::feature::Feature;
 
 /// The last cluster version to whose options the rule does not apply.
-pub const BASE_VERSION: u32 = Feature::JetStreamRules.version();
+pub const BASE_VERSION: u32 = super::V4;
 
 impl<S> SpecOption<S> {
     /// Returns whether the option was added after [`BASE_VERSION`].

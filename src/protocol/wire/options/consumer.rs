@@ -4,8 +4,7 @@ use super::Section::{ConsoleDelivery, InfoFeatures, InfoLimits};
 use super::Unit::{Bytes, Messages, Micros, Plain};
 use super::display::line;
 use super::value::{choice, nonzero, optional};
-use super::{Slot, SpecOption, Value};
-use crate::feature::Feature;
+use super::{Slot, SpecOption, V5, Value};
 use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
 use crate::wire::v1::ConsumerSpec;
 
@@ -71,8 +70,8 @@ pub const CONSUMER: &[Row] = &[
     ]),
     option!(replay, |s| choice(s.replay().into(), s.replay().as_str_name(), REPLAY)).editable().flag("replay")
         .lines(&[line(InfoFeatures, 2, "replay", "at the original pace")]),
-    option!(independent_ack_wait).since(Feature::IndependentAckWait).without_json(),
-    option!(strict_order).since(Feature::StrictOrder).editable().flag("strict-order")
+    option!(independent_ack_wait).since(V5).without_json(),
+    option!(strict_order).since(V5).editable().flag("strict-order")
         .help("With --sharing exclusive, deliver one message per shard at a time, and await its ack wait after a lost session")
         .form(10, "Strict order", "Only for an exclusive consumer")
         .lines(&[
@@ -80,7 +79,7 @@ pub const CONSUMER: &[Row] = &[
             line(ConsoleDelivery, 9, "Order", "one message per shard at a time"),
         ]),
     // Set by the Kafka listener.
-    option!(kafka_group, |s| Value::Text(&s.kafka_group)).since(Feature::Kafka).lines(&[
+    option!(kafka_group, |s| Value::Text(&s.kafka_group)).since(V5).lines(&[
         line(InfoFeatures, 6, "Kafka group", "{}"),
         line(ConsoleDelivery, 10, "Kafka group", "{}"),
     ]),

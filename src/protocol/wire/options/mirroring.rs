@@ -1,7 +1,6 @@
 //! Declares how each stream option reaches a mirror.
 
 use super::{STREAM, SpecOption};
-use crate::feature::Feature;
 use crate::wire::v1::StreamSpec;
 
 /// How an option reaches a stream's mirrors. Every row of [`STREAM`] must declare it.
@@ -17,8 +16,8 @@ pub enum Mirroring {
     /// A mirror follows its writer, and mirrored acks wait until the standby has the current value.
     Confirmed,
     /// Like `Confirmed`, and an older mirror would lose messages. A cluster that does not know the option cannot mirror
-    /// a stream that sets it, and an edit is rejected while a mirror's cluster does not have this feature.
-    Required(Feature),
+    /// a stream that sets it.
+    Required,
 }
 
 const _: () = {
@@ -40,12 +39,12 @@ impl SpecOption<StreamSpec> {
 
     /// Returns whether mirrored acks wait until the standby has the option's value.
     pub fn is_confirmed(&self) -> bool {
-        matches!(self.mirroring, Some(Mirroring::Confirmed | Mirroring::Required(_)))
+        matches!(self.mirroring, Some(Mirroring::Confirmed | Mirroring::Required))
     }
 
-    /// Returns whether a mirror at `level` would lose messages after a change of the option.
+    /// Returns whether a mirror at `level` would lose messages of a stream that sets the option.
     pub fn is_unsafe_at(&self, level: u32) -> bool {
-        matches!(self.mirroring, Some(Mirroring::Required(feature)) if !feature.is_active(level))
+        self.mirroring == Some(Mirroring::Required) && self.is_inactive(level)
     }
 }
 

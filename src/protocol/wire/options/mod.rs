@@ -28,8 +28,6 @@ mod mirroring;
 mod stream;
 mod value;
 
-use crate::feature::Feature;
-
 pub use added::{BASE_VERSION, first_inactive, inherit, merge_from_cluster};
 pub use consumer::CONSUMER;
 use display::Line;
@@ -37,6 +35,14 @@ pub use display::{Section, lines};
 pub use mirroring::Mirroring;
 pub use stream::STREAM;
 pub use value::{Slot, Unit, Value};
+
+// The cluster versions that introduced options, but have no `Feature`. Stored log entries and the features that clients
+// require depend on these numbers.
+#[doc(hidden)]
+pub(super) const V2: u32 = 2;
+const V4: u32 = 4;
+const V5: u32 = 5;
+const V6: u32 = 6;
 
 /// A field of a spec of the type `S`, or of a message within that spec.
 #[derive(Debug)]
@@ -134,8 +140,8 @@ impl<S> SpecOption<S> {
         self
     }
 
-    const fn since(mut self, feature: Feature) -> Self {
-        self.since = Some(feature.version());
+    const fn since(mut self, version: u32) -> Self {
+        self.since = Some(version);
         self
     }
 

@@ -5,8 +5,8 @@ use super::Section::{ConsoleLimits, ConsolePublishing, ConsoleRemoval, InfoFeatu
 use super::Unit::{Bytes, Messages, Micros, Plain};
 use super::display::line;
 use super::value::{choice, nonzero, number, optional};
-use super::{Slot, SpecOption, Value};
-use crate::feature::Feature::{self, ExtendedStreamOptions};
+use super::{Slot, SpecOption, V2, V5, V6, Value};
+use crate::feature::Feature;
 use crate::model::limits::DUPLICATE_IDS_DEFAULT;
 use crate::wire::v1::{Limits, RetentionPolicy, StreamSpec};
 
@@ -71,47 +71,47 @@ pub const STREAM: &[Row] = &[
     }).mirror(Confirmed).editable().flag("duplicate-ids"),
     option!(metadata, |s| Value::Pairs(&s.metadata)).mirror(Followed).editable().flag("metadata"),
     option!(durability, |s| Value::Durability(s.durability())).mirror(Confirmed)
-        .since(Feature::MirroredDurability).editable().flag("durability")
+        .since(V5).editable().flag("durability")
         .help("With `mirrored`, an ack also waits until a standby region has stored the message")
         .slot(|s| Slot::Choice(&mut s.durability, &["quorum", "mirrored"]))
         .form(14, "Durability", "Mirrored: acks also wait for a standby region"),
     option!(dedicated).mirror(Local).editable().flag("dedicated"),
     option!(placement, |s| Value::Placement(s.placement.as_ref())).mirror(Local).editable().flag("placement"),
-    option!(sources, |s| Value::Sources(&s.sources)).mirror(Followed).since(Feature::Sources).editable().flag("source"),
+    option!(sources, |s| Value::Sources(&s.sources)).mirror(Followed).since(V2).editable().flag("source"),
     option!(retention, |s| Value::Retention(s.retention())).mirror(Confirmed)
-        .since(ExtendedStreamOptions).flag("retention")
+        .since(V2).flag("retention")
         .slot(|s| Slot::Choice(&mut s.retention, &["limits", "interest", "work queue"]))
         .form(4, "Retention policy", "Cannot be changed later"),
-    option!(max_per_subject, |s| nonzero(s.max_per_subject, Plain)).mirror(Required(Feature::HistoryEdits))
-        .since(ExtendedStreamOptions).editable().flag("max-per-subject")
+    option!(max_per_subject, |s| nonzero(s.max_per_subject, Plain)).mirror(Required)
+        .since(V2).editable().flag("max-per-subject")
         .slot(|s| Slot::Count(&mut s.max_per_subject)).form(6, "Messages per subject", "Empty: unlimited")
         .lines(&[line(InfoFeatures, 1, "max per subject", "{} messages")]),
     // Set by `mainstem stream seal`.
-    option!(sealed).mirror(Confirmed).since(ExtendedStreamOptions).editable().lines(&[
+    option!(sealed).mirror(Confirmed).since(V2).editable().lines(&[
         line(InfoFeatures, 5, "sealed", "no message is added or removed; the limits have no effect"),
     ]),
-    option!(deny_delete).mirror(Confirmed).since(ExtendedStreamOptions).editable().flag("deny-delete").lines(&[
+    option!(deny_delete).mirror(Confirmed).since(V2).editable().flag("deny-delete").lines(&[
         line(InfoFeatures, 7, "not allowed", "deleting single messages"),
         line(ConsoleRemoval, 2, "Deleting messages", "not allowed").or("allowed"),
     ]),
-    option!(deny_purge).mirror(Confirmed).since(ExtendedStreamOptions).editable().flag("deny-purge").lines(&[
+    option!(deny_purge).mirror(Confirmed).since(V2).editable().flag("deny-purge").lines(&[
         line(InfoFeatures, 6, "not allowed", "purges"),
         line(ConsoleRemoval, 1, "Purging", "not allowed").or("allowed"),
     ]),
     // Set by `--discard new-per-subject`.
-    option!(discard_new_per_subject).mirror(Confirmed).since(ExtendedStreamOptions).editable(),
+    option!(discard_new_per_subject).mirror(Confirmed).since(V2).editable(),
     option!(first_sequence, |s| number(s.first_sequence.max(1), s.first_sequence > 1)).mirror(Followed)
-        .since(ExtendedStreamOptions).flag("first-sequence")
+        .since(V2).flag("first-sequence")
         .lines(&[line(ConsolePublishing, 8, "First sequence", "{}")]),
-    option!(counters).mirror(Followed).since(ExtendedStreamOptions).flag("counters").lines(&[
+    option!(counters).mirror(Followed).since(V2).flag("counters").lines(&[
         line(InfoFeatures, 3, "counters", "each message adds to the total of its subject"),
         line(ConsolePublishing, 7, "Counters", "each subject is a counter"),
     ]),
     option!(transform, |s| Value::Transform(s.transform.as_ref())).mirror(Followed)
-        .since(ExtendedStreamOptions).flag("subject-transform")
+        .since(V2).flag("subject-transform")
         .lines(&[line(InfoFeatures, 2, "subject transform", "{}")]),
     option!(allow_ttl).mirror(Confirmed)
-        .since(ExtendedStreamOptions).editable().flag("allow-ttl").alias("allow-msg-ttl")
+        .since(V2).editable().flag("allow-ttl").alias("allow-msg-ttl")
         .help("Allow per-message TTLs (`mainstem pub --ttl`). `false` also suspends their expiry")
         .form(11, "Allow message TTLs", "")
         .lines(&[
@@ -129,13 +129,13 @@ pub const STREAM: &[Row] = &[
             line(ConsolePublishing, 4, "Delete marker TTL", "{}"),
         ]),
     option!(allow_rollup).mirror(Confirmed)
-        .since(ExtendedStreamOptions).editable().flag("allow-rollup").form(12, "Allow rollups", "")
+        .since(V2).editable().flag("allow-rollup").form(12, "Allow rollups", "")
         .lines(&[
             line(InfoFeatures, 4, "roll-ups", "messages may replace earlier ones"),
             line(ConsolePublishing, 5, "Rollups", "allowed").or("not allowed"),
         ]),
     option!(allow_schedules).mirror(Confirmed)
-        .since(ExtendedStreamOptions).editable().flag("allow-schedules").alias("allow-msg-schedules")
+        .since(V2).editable().flag("allow-schedules").alias("allow-msg-schedules")
         .help("Allow scheduled messages (`mainstem pub --delay`, `--at` and `--every`). `false` does not cancel \
                existing schedules")
         .form(13, "Allow schedules", "")
@@ -144,65 +144,65 @@ pub const STREAM: &[Row] = &[
             line(ConsolePublishing, 6, "Schedules", "allowed").or("not allowed"),
         ]),
     option!(standby, |s| Value::Text(&s.standby)).mirror(Followed)
-        .since(Feature::MirroredDurability).editable().flag("standby")
+        .since(V5).editable().flag("standby")
         .help("Linked cluster for which mirrored acks wait [default: the first one that mirrors the stream]")
         .slot(|s| Slot::Text(&mut s.standby))
         .lines(&[line(ConsolePublishing, 9, "Durability", "mirrored to {}")]),
     option!(compression, |s| choice(s.compression, s.compression().as_str_name(), CODECS)).mirror(Confirmed)
-        .since(Feature::StreamCompression).editable().flag("compression")
+        .since(V5).editable().flag("compression")
         .help("Compress the batches that nodes build from unary, HTTP and NATS publishes and from sources. Publish \
                sessions, such as `mainstem pub`, keep their own codec")
         .slot(|s| Slot::Choice(&mut s.compression, CODECS)).form(15, "Compression", "For batches that nodes build")
         .lines(&[line(InfoFeatures, 11, "compression", "{}"), line(ConsolePublishing, 10, "Compression", "{}")]),
     option!(local_age_us, |s| optional(s.local_age_us, Micros)).mirror(Overridable)
-        .since(Feature::Tiering).editable().flag("local-age")
+        .since(V5).editable().flag("local-age")
         .help("Offload older messages to the cluster's tier (`mainstem cluster tier`); `none` removes the limit")
         .slot(|s| Slot::Duration(&mut s.local_age_us)).form(16, "Local age", "Older messages move to the tier")
         .lines(&[line(InfoLimits, 5, "local age", "{}"), line(ConsoleLimits, 4, "Local age", "{}")]),
     option!(local_bytes, |s| optional(s.local_bytes, Bytes)).mirror(Overridable)
-        .since(Feature::Tiering).editable().flag("local-bytes")
+        .since(V5).editable().flag("local-bytes")
         .help("Offload the oldest messages beyond this size per shard to the cluster's tier; `none` removes the limit")
         .slot(|s| Slot::Size(&mut s.local_bytes)).form(17, "Local size per shard", "The excess moves to the tier")
         .lines(&[line(InfoLimits, 6, "local bytes", "{} per shard"), line(ConsoleLimits, 5, "Local size per shard", "{}")]),
-    option!(explicit_shards).mirror(Required(Feature::ExplicitShards))
-        .since(Feature::ExplicitShards).flag("explicit-shards")
+    option!(explicit_shards).mirror(Required)
+        .since(V5).flag("explicit-shards")
         .help("Let producers choose the shard. Kafka producers need this if there are several shards")
         .lines(&[
             line(InfoFeatures, 12, "shard of a message", "chosen by its producer"),
             line(ConsolePublishing, 11, "Shard of a message", "chosen by its producer"),
         ]),
-    option!(compact_after_us, |s| optional(s.compact_after_us, Micros)).mirror(Required(Feature::Compaction))
-        .since(Feature::Compaction).editable().flag("compact-after")
+    option!(compact_after_us, |s| optional(s.compact_after_us, Micros)).mirror(Required)
+        .since(V5).editable().flag("compact-after")
         .help("Delete the earlier messages of a key, or of a subject without keys, once a newer one has this age. \
                Enabling it later needs --compact-by-key")
         .slot(|s| Slot::Duration(&mut s.compact_after_us))
         .lines(&[line(InfoFeatures, 13, "compaction", "after {}"), line(ConsoleLimits, 6, "Compaction after", "{}")]),
     option!(tombstone_ttl_us, |s| optional(s.tombstone_ttl_us, Micros)).mirror(Confirmed)
-        .since(Feature::Compaction).editable().flag("tombstone-ttl")
+        .since(V5).editable().flag("tombstone-ttl")
         .help("With --compact-after, remove a delete marker after this further time; `none` keeps it")
         .slot(|s| Slot::Duration(&mut s.tombstone_ttl_us))
         .lines(&[line(InfoFeatures, 14, "tombstones", "kept for {}"), line(ConsoleLimits, 7, "Tombstone TTL", "{}")]),
-    option!(kafka_topic, |s| Value::Text(&s.kafka_topic)).mirror(Required(Feature::Kafka))
-        .since(Feature::Kafka).flag("kafka-topic")
+    option!(kafka_topic, |s| Value::Text(&s.kafka_topic)).mirror(Required)
+        .since(V5).flag("kafka-topic")
         .help("Name for Kafka clients, which has dots in place of some underscores [default: the stream's name]")
         .slot(|s| Slot::Text(&mut s.kafka_topic))
         .lines(&[line(InfoFeatures, 15, "Kafka topic", "{}"), line(ConsolePublishing, 12, "Kafka topic", "{}")]),
     // Set through the Kafka listener.
-    option!(kafka_config, |s| Value::Pairs(&s.kafka_config)).mirror(Confirmed).since(Feature::KafkaConfig).editable(),
-    option!(compact_by_key).mirror(Required(Feature::KeyCompaction))
-        .since(Feature::KeyCompaction).editable().flag("compact-by-key")
+    option!(kafka_config, |s| Value::Pairs(&s.kafka_config)).mirror(Confirmed).since(V6).editable(),
+    option!(compact_by_key).mirror(Required)
+        .since(V6).editable().flag("compact-by-key")
         .help("With --compact-after, compare keys instead of subjects, as a new stream does. Cannot be undone")
         .lines(&[line(InfoFeatures, 16, "compacted by", "key"), line(ConsoleLimits, 8, "Compacted by", "key")]),
     // Set by an edit that adds shards.
-    option!(hashed_shards, |s| nonzero(s.hashed_shards, Plain)).mirror(Required(Feature::AddedShards))
-        .since(Feature::AddedShards)
+    option!(hashed_shards, |s| nonzero(s.hashed_shards, Plain)).mirror(Required)
+        .since(V6)
         .lines(&[line(InfoFeatures, 17, "original shards", "{}; only Kafka producers write to the others")]),
     // Set by an edit of the subjects.
-    option!(key_prefix, |s| Value::Text(&s.key_prefix)).mirror(Confirmed).since(Feature::KeptKeyPrefix).editable()
+    option!(key_prefix, |s| Value::Text(&s.key_prefix)).mirror(Confirmed).since(V6).editable()
         .lines(&[line(InfoFeatures, 18, "key prefix", "{}")]),
     // Set by a request that names no number of replicas, or one replica.
     option!(target_replicas, |s| nonzero(s.target_replicas, Plain)).mirror(Local)
-        .since(Feature::AutomaticReplicas).editable(),
+        .since(Feature::AutomaticReplicas.version()).editable(),
 ];
 
 impl StreamSpec {

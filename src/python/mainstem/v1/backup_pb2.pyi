@@ -119,14 +119,16 @@ class AccessBackup(_message.Message):
     def __init__(self, users: _Optional[_Iterable[_Union[_access_pb2.User, _Mapping]]] = ..., roles: _Optional[_Iterable[_Union[_access_pb2.Role, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[_access_pb2.NamespaceQuota, _Mapping]]] = ..., carried_users: _Optional[_Iterable[_Union[_access_pb2.User, _Mapping]]] = ...) -> None: ...
 
 class BeginRestoreRequest(_message.Message):
-    __slots__ = ("spec", "restore_key", "keep_settings")
+    __slots__ = ("spec", "restore_key", "keep_settings", "original")
     SPEC_FIELD_NUMBER: _ClassVar[int]
     RESTORE_KEY_FIELD_NUMBER: _ClassVar[int]
     KEEP_SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    ORIGINAL_FIELD_NUMBER: _ClassVar[int]
     spec: _types_pb2.StreamSpec
     restore_key: str
     keep_settings: bool
-    def __init__(self, spec: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ..., restore_key: _Optional[str] = ..., keep_settings: bool = ...) -> None: ...
+    original: _types_pb2.Stream
+    def __init__(self, spec: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ..., restore_key: _Optional[str] = ..., keep_settings: bool = ..., original: _Optional[_Union[_types_pb2.Stream, _Mapping]] = ...) -> None: ...
 
 class BeginRestoreResponse(_message.Message):
     __slots__ = ("stream", "tails", "disabled_settings", "resumed", "finished")
@@ -267,20 +269,32 @@ class ConvertNatsStreamResponse(_message.Message):
     def __init__(self, spec: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ...) -> None: ...
 
 class ImportNatsRequest(_message.Message):
-    __slots__ = ("namespace", "name", "stream_id", "range", "floor", "consumers")
+    __slots__ = ("namespace", "name", "stream_id", "range", "floor", "consumers", "dry_run")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     RANGE_FIELD_NUMBER: _ClassVar[int]
     FLOOR_FIELD_NUMBER: _ClassVar[int]
     CONSUMERS_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     stream_id: str
     range: NatsRange
     floor: int
     consumers: NatsConsumers
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., range: _Optional[_Union[NatsRange, _Mapping]] = ..., floor: _Optional[int] = ..., consumers: _Optional[_Union[NatsConsumers, _Mapping]] = ...) -> None: ...
+    dry_run: NatsDryRun
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., range: _Optional[_Union[NatsRange, _Mapping]] = ..., floor: _Optional[int] = ..., consumers: _Optional[_Union[NatsConsumers, _Mapping]] = ..., dry_run: _Optional[_Union[NatsDryRun, _Mapping]] = ...) -> None: ...
+
+class NatsDryRun(_message.Message):
+    __slots__ = ("config", "replicas", "restore_key")
+    CONFIG_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    RESTORE_KEY_FIELD_NUMBER: _ClassVar[int]
+    config: str
+    replicas: int
+    restore_key: str
+    def __init__(self, config: _Optional[str] = ..., replicas: _Optional[int] = ..., restore_key: _Optional[str] = ...) -> None: ...
 
 class NatsRange(_message.Message):
     __slots__ = ("first", "end", "messages")
@@ -355,7 +369,7 @@ class ConvertKafkaTopicResponse(_message.Message):
     def __init__(self, spec: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ImportKafkaRequest(_message.Message):
-    __slots__ = ("namespace", "name", "stream_id", "partition", "records", "start_offset", "groups", "dry_run")
+    __slots__ = ("namespace", "name", "stream_id", "partition", "records", "start_offset", "groups", "expected_groups", "dry_run")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
@@ -363,6 +377,7 @@ class ImportKafkaRequest(_message.Message):
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     START_OFFSET_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
+    EXPECTED_GROUPS_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
@@ -371,8 +386,9 @@ class ImportKafkaRequest(_message.Message):
     records: KafkaRecords
     start_offset: int
     groups: KafkaGroups
+    expected_groups: KafkaGroups
     dry_run: _types_pb2.StreamSpec
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., partition: _Optional[int] = ..., records: _Optional[_Union[KafkaRecords, _Mapping]] = ..., start_offset: _Optional[int] = ..., groups: _Optional[_Union[KafkaGroups, _Mapping]] = ..., dry_run: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ...) -> None: ...
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., partition: _Optional[int] = ..., records: _Optional[_Union[KafkaRecords, _Mapping]] = ..., start_offset: _Optional[int] = ..., groups: _Optional[_Union[KafkaGroups, _Mapping]] = ..., expected_groups: _Optional[_Union[KafkaGroups, _Mapping]] = ..., dry_run: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ...) -> None: ...
 
 class KafkaRecords(_message.Message):
     __slots__ = ("first_offset", "end_offset", "batches", "leader_epoch")

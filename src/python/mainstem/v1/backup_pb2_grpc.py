@@ -97,7 +97,7 @@ class BackupServiceServicer(object):
         """Stores pieces in one shard: first all pieces with messages in order, and then all state pieces in order. Messages
         that the shard already has are skipped, so the call can be retried.
 
-        From cluster version 4, also send the state pieces before the messages, with `until_us` = 0. That restores the IDs of
+        Also send the state pieces before the messages, with `until_us` = 0. That restores the IDs of
         messages that retention has removed, and nothing else.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -380,7 +380,7 @@ class BackupService(object):
 
 
 class KafkaImportServiceStub(object):
-    """The calls of `mainstem import kafka`, besides BeginRestore and FinishRestore. They need cluster version 6.
+    """The calls of `mainstem import kafka`, besides BeginRestore and FinishRestore.
     """
 
     def __init__(self, channel):
@@ -402,7 +402,7 @@ class KafkaImportServiceStub(object):
 
 
 class KafkaImportServiceServicer(object):
-    """The calls of `mainstem import kafka`, besides BeginRestore and FinishRestore. They need cluster version 6.
+    """The calls of `mainstem import kafka`, besides BeginRestore and FinishRestore.
     """
 
     def ConvertKafkaTopic(self, request, context):
@@ -440,7 +440,7 @@ def add_KafkaImportServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class KafkaImportService(object):
-    """The calls of `mainstem import kafka`, besides BeginRestore and FinishRestore. They need cluster version 6.
+    """The calls of `mainstem import kafka`, besides BeginRestore and FinishRestore.
     """
 
     @staticmethod

@@ -693,24 +693,6 @@ class PlannedAction(_message.Message):
     no_node: bool
     def __init__(self, action: _Optional[str] = ..., why: _Optional[str] = ..., blocked_by: _Optional[str] = ..., group_id: _Optional[int] = ..., no_node: bool = ...) -> None: ...
 
-class UpdateSettingsRequest(_message.Message):
-    __slots__ = ("meta_voters_max", "replace_after_us", "moves_per_node_max", "request_id")
-    META_VOTERS_MAX_FIELD_NUMBER: _ClassVar[int]
-    REPLACE_AFTER_US_FIELD_NUMBER: _ClassVar[int]
-    MOVES_PER_NODE_MAX_FIELD_NUMBER: _ClassVar[int]
-    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
-    meta_voters_max: int
-    replace_after_us: int
-    moves_per_node_max: int
-    request_id: str
-    def __init__(self, meta_voters_max: _Optional[int] = ..., replace_after_us: _Optional[int] = ..., moves_per_node_max: _Optional[int] = ..., request_id: _Optional[str] = ...) -> None: ...
-
-class UpdateSettingsResponse(_message.Message):
-    __slots__ = ("settings",)
-    SETTINGS_FIELD_NUMBER: _ClassVar[int]
-    settings: ClusterSettings
-    def __init__(self, settings: _Optional[_Union[ClusterSettings, _Mapping]] = ...) -> None: ...
-
 class ListClientsRequest(_message.Message):
     __slots__ = ("filter",)
     FILTER_FIELD_NUMBER: _ClassVar[int]

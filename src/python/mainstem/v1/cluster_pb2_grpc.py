@@ -74,11 +74,6 @@ class ClusterServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_cluster__pb2.PlanRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_cluster__pb2.PlanResponse.FromString,
                 )
-        self.UpdateSettings = channel.unary_unary(
-                '/mainstem.v1.ClusterService/UpdateSettings',
-                request_serializer=mainstem_dot_v1_dot_cluster__pb2.UpdateSettingsRequest.SerializeToString,
-                response_deserializer=mainstem_dot_v1_dot_cluster__pb2.UpdateSettingsResponse.FromString,
-                )
 
 
 class ClusterServiceServicer(object):
@@ -177,14 +172,6 @@ class ClusterServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def UpdateSettings(self, request, context):
-        """Updates cluster-wide settings. If any value is out of range, the call fails with BAD_SETTINGS and changes nothing.
-        GetCluster returns the current settings and their defaults.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_ClusterServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -247,11 +234,6 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.Plan,
                     request_deserializer=mainstem_dot_v1_dot_cluster__pb2.PlanRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_cluster__pb2.PlanResponse.SerializeToString,
-            ),
-            'UpdateSettings': grpc.unary_unary_rpc_method_handler(
-                    servicer.UpdateSettings,
-                    request_deserializer=mainstem_dot_v1_dot_cluster__pb2.UpdateSettingsRequest.FromString,
-                    response_serializer=mainstem_dot_v1_dot_cluster__pb2.UpdateSettingsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -464,22 +446,5 @@ class ClusterService(object):
         return grpc.experimental.unary_unary(request, target, '/mainstem.v1.ClusterService/Plan',
             mainstem_dot_v1_dot_cluster__pb2.PlanRequest.SerializeToString,
             mainstem_dot_v1_dot_cluster__pb2.PlanResponse.FromString,
-            options, channel_credentials,
-            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
-
-    @staticmethod
-    def UpdateSettings(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.ClusterService/UpdateSettings',
-            mainstem_dot_v1_dot_cluster__pb2.UpdateSettingsRequest.SerializeToString,
-            mainstem_dot_v1_dot_cluster__pb2.UpdateSettingsResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

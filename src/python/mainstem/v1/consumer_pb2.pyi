@@ -126,7 +126,7 @@ class Consumer(_message.Message):
     def __init__(self, spec: _Optional[_Union[ConsumerSpec, _Mapping]] = ..., id: _Optional[int] = ..., revision: _Optional[int] = ..., created_us: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ConsumerShard, _Mapping]]] = ..., reset_revision: _Optional[int] = ...) -> None: ...
 
 class ConsumerShard(_message.Message):
-    __slots__ = ("index", "next", "ack_floor", "pending", "delivered", "acknowledged", "dead_letters", "tail", "sessions", "silent", "holder", "ack_times", "backlog", "backlog_is_upper_bound", "skipped", "undelivered", "first_undelivered", "redelivered", "oldest_pending", "last_activity_us")
+    __slots__ = ("index", "next", "ack_floor", "pending", "delivered", "acknowledged", "dead_letters", "tail", "sessions", "silent", "holder", "ack_times", "backlog", "backlog_is_upper_bound", "skipped", "undelivered", "first_undelivered", "redelivered", "oldest_pending", "last_activity_us", "unused")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
     ACK_FLOOR_FIELD_NUMBER: _ClassVar[int]
@@ -147,6 +147,7 @@ class ConsumerShard(_message.Message):
     REDELIVERED_FIELD_NUMBER: _ClassVar[int]
     OLDEST_PENDING_FIELD_NUMBER: _ClassVar[int]
     LAST_ACTIVITY_US_FIELD_NUMBER: _ClassVar[int]
+    UNUSED_FIELD_NUMBER: _ClassVar[int]
     index: int
     next: int
     ack_floor: int
@@ -167,7 +168,8 @@ class ConsumerShard(_message.Message):
     redelivered: int
     oldest_pending: _containers.RepeatedCompositeFieldContainer[PendingMessage]
     last_activity_us: int
-    def __init__(self, index: _Optional[int] = ..., next: _Optional[int] = ..., ack_floor: _Optional[int] = ..., pending: _Optional[int] = ..., delivered: _Optional[int] = ..., acknowledged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., tail: _Optional[int] = ..., sessions: _Optional[int] = ..., silent: bool = ..., holder: _Optional[str] = ..., ack_times: _Optional[_Iterable[int]] = ..., backlog: _Optional[int] = ..., backlog_is_upper_bound: bool = ..., skipped: _Optional[int] = ..., undelivered: _Optional[int] = ..., first_undelivered: _Optional[int] = ..., redelivered: _Optional[int] = ..., oldest_pending: _Optional[_Iterable[_Union[PendingMessage, _Mapping]]] = ..., last_activity_us: _Optional[int] = ...) -> None: ...
+    unused: int
+    def __init__(self, index: _Optional[int] = ..., next: _Optional[int] = ..., ack_floor: _Optional[int] = ..., pending: _Optional[int] = ..., delivered: _Optional[int] = ..., acknowledged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., tail: _Optional[int] = ..., sessions: _Optional[int] = ..., silent: bool = ..., holder: _Optional[str] = ..., ack_times: _Optional[_Iterable[int]] = ..., backlog: _Optional[int] = ..., backlog_is_upper_bound: bool = ..., skipped: _Optional[int] = ..., undelivered: _Optional[int] = ..., first_undelivered: _Optional[int] = ..., redelivered: _Optional[int] = ..., oldest_pending: _Optional[_Iterable[_Union[PendingMessage, _Mapping]]] = ..., last_activity_us: _Optional[int] = ..., unused: _Optional[int] = ...) -> None: ...
 
 class PendingMessage(_message.Message):
     __slots__ = ("sequence", "attempts", "since_us", "is_held", "due_us", "last_error")

@@ -43,7 +43,7 @@ class IntegrityServiceServicer(object):
 
     def AcceptLoss(self, request, context):
         """Permanently deletes the messages of a damaged batch. Fails unless every replica responds and none can read the batch.
-        Requires the role `admin` and cluster version 4.
+        Requires the role `admin`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -66,8 +66,7 @@ class LinkPolicyServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RecordFailover(self, request, context):
-        """Records that mirrors are about to be promoted as part of a region failover or failback. The call is idempotent, and
-        has no effect below cluster version 4.
+        """Records that mirrors are about to be promoted as part of a region failover or failback. The call is idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

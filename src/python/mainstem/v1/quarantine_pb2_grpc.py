@@ -49,7 +49,7 @@ class QuarantineServiceServicer(object):
 
     def DropQuarantined(self, request, context):
         """Permanently deletes a quarantined shard from every node. Fails with NOT_SETTLED if the deletion is recorded but a
-        node has not confirmed it. Requires cluster version 3.
+        node has not confirmed it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from mainstem.v1 import access_pb2 as mainstem_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1amainstem/v1/recovery.proto\x12\x0bmainstem.v1\x1a\x18mainstem/v1/access.proto\"9\n\x0eRecoverRequest\x12\x12\n\nlost_nodes\x18\x01 \x03(\t\x12\x13\n\x0b\x61\x63\x63\x65pt_loss\x18\x02 \x01(\x08\"\x9e\x02\n\x0fRecoverResponse\x12?\n\nlost_nodes\x18\x01 \x03(\x0b\x32+.mainstem.v1.RecoverResponse.LostNodesEntry\x12-\n\x07\x63\x61talog\x18\x02 \x01(\x0b\x32\x1c.mainstem.v1.CatalogRecovery\x12*\n\x06shards\x18\x03 \x03(\x0b\x32\x1a.mainstem.v1.ShardRecovery\x12,\n\x0b\x61\x63\x63\x65ss_mode\x18\x04 \x01(\x0e\x32\x17.mainstem.v1.AccessMode\x12\x0f\n\x07is_done\x18\x05 \x01(\x08\x1a\x30\n\x0eLostNodesEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"3\n\x0f\x43\x61talogRecovery\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x12\n\ncontact_us\x18\x02 \x01(\x04\"\xe6\x01\n\rShardRecovery\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06stream\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\r\x12\x10\n\x08shard_id\x18\x04 \x01(\x04\x12.\n\x05state\x18\x05 \x01(\x0e\x32\x1f.mainstem.v1.ShardRecoveryState\x12\x0c\n\x04node\x18\x06 \x01(\t\x12\x15\n\rlast_sequence\x18\x07 \x01(\x04\x12\x14\n\x0clast_time_us\x18\x08 \x01(\x04\x12\x15\n\rnext_sequence\x18\t \x01(\x04\x12\x0f\n\x07standby\x18\n \x01(\t*\xca\x01\n\x12ShardRecoveryState\x12$\n SHARD_RECOVERY_STATE_UNSPECIFIED\x10\x00\x12 \n\x1cSHARD_RECOVERY_STATE_PLANNED\x10\x01\x12#\n\x1fSHARD_RECOVERY_STATE_RECOVERING\x10\x02\x12\"\n\x1eSHARD_RECOVERY_STATE_RECOVERED\x10\x03\x12#\n\x1fSHARD_RECOVERY_STATE_NO_REPLICA\x10\x04\x32W\n\x0fRecoveryService\x12\x44\n\x07Recover\x12\x1b.mainstem.v1.RecoverRequest\x1a\x1c.mainstem.v1.RecoverResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1amainstem/v1/recovery.proto\x12\x0bmainstem.v1\x1a\x18mainstem/v1/access.proto\"9\n\x0eRecoverRequest\x12\x12\n\nlost_nodes\x18\x01 \x03(\t\x12\x13\n\x0b\x61\x63\x63\x65pt_loss\x18\x02 \x01(\x08\"\xd4\x02\n\x0fRecoverResponse\x12?\n\nlost_nodes\x18\x01 \x03(\x0b\x32+.mainstem.v1.RecoverResponse.LostNodesEntry\x12-\n\x07\x63\x61talog\x18\x02 \x01(\x0b\x32\x1c.mainstem.v1.CatalogRecovery\x12*\n\x06shards\x18\x03 \x03(\x0b\x32\x1a.mainstem.v1.ShardRecovery\x12,\n\x0b\x61\x63\x63\x65ss_mode\x18\x04 \x01(\x0e\x32\x17.mainstem.v1.AccessMode\x12\x0f\n\x07is_done\x18\x05 \x01(\x08\x12\x34\n\x10unchecked_copies\x18\x06 \x03(\x0b\x32\x1a.mainstem.v1.UncheckedCopy\x1a\x30\n\x0eLostNodesEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"3\n\x0f\x43\x61talogRecovery\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x12\n\ncontact_us\x18\x02 \x01(\x04\"\x96\x02\n\rShardRecovery\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06stream\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\r\x12\x10\n\x08shard_id\x18\x04 \x01(\x04\x12.\n\x05state\x18\x05 \x01(\x0e\x32\x1f.mainstem.v1.ShardRecoveryState\x12\x0c\n\x04node\x18\x06 \x01(\t\x12\x15\n\rlast_sequence\x18\x07 \x01(\x04\x12\x14\n\x0clast_time_us\x18\x08 \x01(\x04\x12\x15\n\rnext_sequence\x18\t \x01(\x04\x12\x0f\n\x07standby\x18\n \x01(\t\x12.\n\rbetter_copies\x18\x0b \x03(\x0b\x32\x17.mainstem.v1.BetterCopy\"4\n\nBetterCopy\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x15\n\rlast_sequence\x18\x02 \x01(\x04\"1\n\rUncheckedCopy\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x0f\n\x07problem\x18\x02 \x01(\t*\xca\x01\n\x12ShardRecoveryState\x12$\n SHARD_RECOVERY_STATE_UNSPECIFIED\x10\x00\x12 \n\x1cSHARD_RECOVERY_STATE_PLANNED\x10\x01\x12#\n\x1fSHARD_RECOVERY_STATE_RECOVERING\x10\x02\x12\"\n\x1eSHARD_RECOVERY_STATE_RECOVERED\x10\x03\x12#\n\x1fSHARD_RECOVERY_STATE_NO_REPLICA\x10\x04\x32W\n\x0fRecoveryService\x12\x44\n\x07Recover\x12\x1b.mainstem.v1.RecoverRequest\x1a\x1c.mainstem.v1.RecoverResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -25,18 +25,22 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._serialized_options = b'Z\026mainstem/v1;mainstemv1'
   _globals['_RECOVERRESPONSE_LOSTNODESENTRY']._options = None
   _globals['_RECOVERRESPONSE_LOSTNODESENTRY']._serialized_options = b'8\001'
-  _globals['_SHARDRECOVERYSTATE']._serialized_start=704
-  _globals['_SHARDRECOVERYSTATE']._serialized_end=906
+  _globals['_SHARDRECOVERYSTATE']._serialized_start=911
+  _globals['_SHARDRECOVERYSTATE']._serialized_end=1113
   _globals['_RECOVERREQUEST']._serialized_start=69
   _globals['_RECOVERREQUEST']._serialized_end=126
   _globals['_RECOVERRESPONSE']._serialized_start=129
-  _globals['_RECOVERRESPONSE']._serialized_end=415
-  _globals['_RECOVERRESPONSE_LOSTNODESENTRY']._serialized_start=367
-  _globals['_RECOVERRESPONSE_LOSTNODESENTRY']._serialized_end=415
-  _globals['_CATALOGRECOVERY']._serialized_start=417
-  _globals['_CATALOGRECOVERY']._serialized_end=468
-  _globals['_SHARDRECOVERY']._serialized_start=471
-  _globals['_SHARDRECOVERY']._serialized_end=701
-  _globals['_RECOVERYSERVICE']._serialized_start=908
-  _globals['_RECOVERYSERVICE']._serialized_end=995
+  _globals['_RECOVERRESPONSE']._serialized_end=469
+  _globals['_RECOVERRESPONSE_LOSTNODESENTRY']._serialized_start=421
+  _globals['_RECOVERRESPONSE_LOSTNODESENTRY']._serialized_end=469
+  _globals['_CATALOGRECOVERY']._serialized_start=471
+  _globals['_CATALOGRECOVERY']._serialized_end=522
+  _globals['_SHARDRECOVERY']._serialized_start=525
+  _globals['_SHARDRECOVERY']._serialized_end=803
+  _globals['_BETTERCOPY']._serialized_start=805
+  _globals['_BETTERCOPY']._serialized_end=857
+  _globals['_UNCHECKEDCOPY']._serialized_start=859
+  _globals['_UNCHECKEDCOPY']._serialized_end=908
+  _globals['_RECOVERYSERVICE']._serialized_start=1115
+  _globals['_RECOVERYSERVICE']._serialized_end=1202
 # @@protoc_insertion_point(module_scope)

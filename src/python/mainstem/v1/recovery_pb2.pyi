@@ -29,7 +29,7 @@ class RecoverRequest(_message.Message):
     def __init__(self, lost_nodes: _Optional[_Iterable[str]] = ..., accept_loss: bool = ...) -> None: ...
 
 class RecoverResponse(_message.Message):
-    __slots__ = ("lost_nodes", "catalog", "shards", "access_mode", "is_done")
+    __slots__ = ("lost_nodes", "catalog", "shards", "access_mode", "is_done", "unchecked_copies")
     class LostNodesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -42,12 +42,14 @@ class RecoverResponse(_message.Message):
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     ACCESS_MODE_FIELD_NUMBER: _ClassVar[int]
     IS_DONE_FIELD_NUMBER: _ClassVar[int]
+    UNCHECKED_COPIES_FIELD_NUMBER: _ClassVar[int]
     lost_nodes: _containers.ScalarMap[int, str]
     catalog: CatalogRecovery
     shards: _containers.RepeatedCompositeFieldContainer[ShardRecovery]
     access_mode: _access_pb2.AccessMode
     is_done: bool
-    def __init__(self, lost_nodes: _Optional[_Mapping[int, str]] = ..., catalog: _Optional[_Union[CatalogRecovery, _Mapping]] = ..., shards: _Optional[_Iterable[_Union[ShardRecovery, _Mapping]]] = ..., access_mode: _Optional[_Union[_access_pb2.AccessMode, str]] = ..., is_done: bool = ...) -> None: ...
+    unchecked_copies: _containers.RepeatedCompositeFieldContainer[UncheckedCopy]
+    def __init__(self, lost_nodes: _Optional[_Mapping[int, str]] = ..., catalog: _Optional[_Union[CatalogRecovery, _Mapping]] = ..., shards: _Optional[_Iterable[_Union[ShardRecovery, _Mapping]]] = ..., access_mode: _Optional[_Union[_access_pb2.AccessMode, str]] = ..., is_done: bool = ..., unchecked_copies: _Optional[_Iterable[_Union[UncheckedCopy, _Mapping]]] = ...) -> None: ...
 
 class CatalogRecovery(_message.Message):
     __slots__ = ("node", "contact_us")
@@ -58,7 +60,7 @@ class CatalogRecovery(_message.Message):
     def __init__(self, node: _Optional[str] = ..., contact_us: _Optional[int] = ...) -> None: ...
 
 class ShardRecovery(_message.Message):
-    __slots__ = ("namespace", "stream", "index", "shard_id", "state", "node", "last_sequence", "last_time_us", "next_sequence", "standby")
+    __slots__ = ("namespace", "stream", "index", "shard_id", "state", "node", "last_sequence", "last_time_us", "next_sequence", "standby", "better_copies")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -69,6 +71,7 @@ class ShardRecovery(_message.Message):
     LAST_TIME_US_FIELD_NUMBER: _ClassVar[int]
     NEXT_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     STANDBY_FIELD_NUMBER: _ClassVar[int]
+    BETTER_COPIES_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     stream: str
     index: int
@@ -79,4 +82,21 @@ class ShardRecovery(_message.Message):
     last_time_us: int
     next_sequence: int
     standby: str
-    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., index: _Optional[int] = ..., shard_id: _Optional[int] = ..., state: _Optional[_Union[ShardRecoveryState, str]] = ..., node: _Optional[str] = ..., last_sequence: _Optional[int] = ..., last_time_us: _Optional[int] = ..., next_sequence: _Optional[int] = ..., standby: _Optional[str] = ...) -> None: ...
+    better_copies: _containers.RepeatedCompositeFieldContainer[BetterCopy]
+    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., index: _Optional[int] = ..., shard_id: _Optional[int] = ..., state: _Optional[_Union[ShardRecoveryState, str]] = ..., node: _Optional[str] = ..., last_sequence: _Optional[int] = ..., last_time_us: _Optional[int] = ..., next_sequence: _Optional[int] = ..., standby: _Optional[str] = ..., better_copies: _Optional[_Iterable[_Union[BetterCopy, _Mapping]]] = ...) -> None: ...
+
+class BetterCopy(_message.Message):
+    __slots__ = ("cluster", "last_sequence")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    LAST_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    last_sequence: int
+    def __init__(self, cluster: _Optional[str] = ..., last_sequence: _Optional[int] = ...) -> None: ...
+
+class UncheckedCopy(_message.Message):
+    __slots__ = ("cluster", "problem")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    problem: str
+    def __init__(self, cluster: _Optional[str] = ..., problem: _Optional[str] = ...) -> None: ...

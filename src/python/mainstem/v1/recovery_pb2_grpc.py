@@ -26,7 +26,7 @@ class RecoveryServiceServicer(object):
 
     def Recover(self, request, context):
         """Returns the plan of a recovery. With `accept_loss`, it also performs the next step, so repeat the call until `is_done`
-        is set. Every node that is not lost must be running. Requires the role `admin` and cluster version 6.
+        is set. Every node that is not lost must be running. Requires the role `admin`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

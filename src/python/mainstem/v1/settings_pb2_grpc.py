@@ -60,7 +60,7 @@ class SettingsServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SetTier(self, request, context):
-        """Sets the store for offloaded messages, after every node has probed it. Requires the role `admin` and cluster version 5.
+        """Sets the store for offloaded messages, after every node has probed it. Requires the role `admin`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

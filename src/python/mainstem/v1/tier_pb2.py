@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from mainstem.v1 import types_pb2 as mainstem_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16mainstem/v1/tier.proto\x12\x0bmainstem.v1\x1a\x17mainstem/v1/types.proto\"G\n\rStoredShardId\x12\x10\n\x08location\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x10\n\x08shard_id\x18\x03 \x01(\x04\"\xe9\x02\n\x0bStoredShard\x12&\n\x02id\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.StoredShardId\x12\x14\n\x0c\x63luster_name\x18\x02 \x01(\t\x12\x11\n\tstream_id\x18\x03 \x01(\t\x12%\n\x04spec\x18\x04 \x01(\x0b\x32\x17.mainstem.v1.StreamSpec\x12\r\n\x05index\x18\x05 \x01(\r\x12\x14\n\x0c\x64\x65scribed_us\x18\x06 \x01(\x04\x12\x14\n\x0cstored_bytes\x18\x07 \x01(\x04\x12\x0b\n\x03\x65nd\x18\x08 \x01(\x04\x12\x1a\n\rfirst_time_us\x18\t \x01(\x04H\x00\x88\x01\x01\x12\x1a\n\x12\x64\x65letions_known_us\x18\n \x01(\x04\x12\x12\n\nknown_tail\x18\x0b \x01(\x04\x12\x11\n\tis_listed\x18\x0c \x01(\x08\x12\x11\n\tis_shared\x18\r \x01(\x08\x12\x16\n\x0e\x66irst_shard_id\x18\x0e \x01(\x04\x42\x10\n\x0e_first_time_us\"D\n\x17ListStoredShardsRequest\x12)\n\x05\x61\x66ter\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.StoredShardId\"D\n\x18ListStoredShardsResponse\x12(\n\x06shards\x18\x01 \x03(\x0b\x32\x18.mainstem.v1.StoredShard\"\xae\x01\n\x19RestoreStoredShardRequest\x12*\n\x06source\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.StoredShardId\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x11\n\tstream_id\x18\x04 \x01(\t\x12\r\n\x05shard\x18\x05 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x06 \x01(\t\x12\x13\n\x0b\x61\x63\x63\x65pt_loss\x18\x07 \x01(\x08\"\x86\x01\n\x1aRestoreStoredShardResponse\x12\x0c\n\x04\x64one\x18\x01 \x01(\x08\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\t\x12\x0c\n\x04tail\x18\x03 \x01(\x04\x12\r\n\x05\x62ytes\x18\x04 \x01(\x04\x12.\n\x07skipped\x18\x05 \x03(\x0b\x32\x1d.mainstem.v1.SkippedSequences\"/\n\x10SkippedSequences\x12\r\n\x05\x66irst\x18\x01 \x01(\x04\x12\x0c\n\x04last\x18\x02 \x01(\x04\"T\n\x18\x44\x65leteStoredShardRequest\x12)\n\x05shard\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.StoredShardId\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\")\n\x19\x44\x65leteStoredShardResponse\x12\x0c\n\x04\x64one\x18\x01 \x01(\x08\"p\n\x11RunTierJobRequest\x12&\n\x04kind\x18\x01 \x01(\x0e\x32\x18.mainstem.v1.TierJobKind\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12\x0e\n\x06job_id\x18\x03 \x01(\x06\x12\x11\n\tstream_id\x18\x04 \x01(\t\"\"\n\x12RunTierJobResponse\x12\x0c\n\x04\x64one\x18\x01 \x01(\x08\"m\n\x0fMoveTierRequest\x12\x10\n\x08location\x18\x01 \x01(\t\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x13\n\x0b\x61\x63\x63\x65pt_loss\x18\x04 \x01(\x08\x12\x0f\n\x07move_id\x18\x05 \x01(\x06\"^\n\x10MoveTierResponse\x12*\n\x04next\x18\x01 \x01(\x0b\x32\x1c.mainstem.v1.MoveTierRequest\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x12\x0f\n\x07skipped\x18\x03 \x03(\t\"\x12\n\x10UnsetTierRequest\"#\n\x11UnsetTierResponse\x12\x0e\n\x06\x66older\x18\x01 \x01(\t*_\n\x0bTierJobKind\x12\x1d\n\x19TIER_JOB_KIND_UNSPECIFIED\x10\x00\x12\x17\n\x13TIER_JOB_KIND_ERASE\x10\x01\x12\x18\n\x14TIER_JOB_KIND_RECALL\x10\x02\x32\x9d\x04\n\x0bTierService\x12_\n\x10ListStoredShards\x12$.mainstem.v1.ListStoredShardsRequest\x1a%.mainstem.v1.ListStoredShardsResponse\x12\x65\n\x12RestoreStoredShard\x12&.mainstem.v1.RestoreStoredShardRequest\x1a\'.mainstem.v1.RestoreStoredShardResponse\x12\x62\n\x11\x44\x65leteStoredShard\x12%.mainstem.v1.DeleteStoredShardRequest\x1a&.mainstem.v1.DeleteStoredShardResponse\x12M\n\nRunTierJob\x12\x1e.mainstem.v1.RunTierJobRequest\x1a\x1f.mainstem.v1.RunTierJobResponse\x12G\n\x08MoveTier\x12\x1c.mainstem.v1.MoveTierRequest\x1a\x1d.mainstem.v1.MoveTierResponse\x12J\n\tUnsetTier\x12\x1d.mainstem.v1.UnsetTierRequest\x1a\x1e.mainstem.v1.UnsetTierResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16mainstem/v1/tier.proto\x12\x0bmainstem.v1\x1a\x17mainstem/v1/types.proto\"G\n\rStoredShardId\x12\x10\n\x08location\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x10\n\x08shard_id\x18\x03 \x01(\x04\"\x90\x03\n\x0bStoredShard\x12&\n\x02id\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.StoredShardId\x12\x14\n\x0c\x63luster_name\x18\x02 \x01(\t\x12\x11\n\tstream_id\x18\x03 \x01(\t\x12%\n\x04spec\x18\x04 \x01(\x0b\x32\x17.mainstem.v1.StreamSpec\x12\r\n\x05index\x18\x05 \x01(\r\x12\x14\n\x0c\x64\x65scribed_us\x18\x06 \x01(\x04\x12\x14\n\x0cstored_bytes\x18\x07 \x01(\x04\x12\x0b\n\x03\x65nd\x18\x08 \x01(\x04\x12\x1a\n\rfirst_time_us\x18\t \x01(\x04H\x00\x88\x01\x01\x12\x1a\n\x12\x64\x65letions_known_us\x18\n \x01(\x04\x12\x12\n\nknown_tail\x18\x0b \x01(\x04\x12\x11\n\tis_listed\x18\x0c \x01(\x08\x12\x11\n\tis_shared\x18\r \x01(\x08\x12\x16\n\x0e\x66irst_shard_id\x18\x0e \x01(\x04\x12%\n\x08original\x18\x0f \x01(\x0b\x32\x13.mainstem.v1.StreamB\x10\n\x0e_first_time_us\"D\n\x17ListStoredShardsRequest\x12)\n\x05\x61\x66ter\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.StoredShardId\"D\n\x18ListStoredShardsResponse\x12(\n\x06shards\x18\x01 \x03(\x0b\x32\x18.mainstem.v1.StoredShard\"\xae\x01\n\x19RestoreStoredShardRequest\x12*\n\x06source\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.StoredShardId\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x11\n\tstream_id\x18\x04 \x01(\t\x12\r\n\x05shard\x18\x05 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x06 \x01(\t\x12\x13\n\x0b\x61\x63\x63\x65pt_loss\x18\x07 \x01(\x08\"\x86\x01\n\x1aRestoreStoredShardResponse\x12\x0c\n\x04\x64one\x18\x01 \x01(\x08\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\t\x12\x0c\n\x04tail\x18\x03 \x01(\x04\x12\r\n\x05\x62ytes\x18\x04 \x01(\x04\x12.\n\x07skipped\x18\x05 \x03(\x0b\x32\x1d.mainstem.v1.SkippedSequences\"/\n\x10SkippedSequences\x12\r\n\x05\x66irst\x18\x01 \x01(\x04\x12\x0c\n\x04last\x18\x02 \x01(\x04\"T\n\x18\x44\x65leteStoredShardRequest\x12)\n\x05shard\x18\x01 \x01(\x0b\x32\x1a.mainstem.v1.StoredShardId\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\")\n\x19\x44\x65leteStoredShardResponse\x12\x0c\n\x04\x64one\x18\x01 \x01(\x08\"p\n\x11RunTierJobRequest\x12&\n\x04kind\x18\x01 \x01(\x0e\x32\x18.mainstem.v1.TierJobKind\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12\x0e\n\x06job_id\x18\x03 \x01(\x06\x12\x11\n\tstream_id\x18\x04 \x01(\t\"\"\n\x12RunTierJobResponse\x12\x0c\n\x04\x64one\x18\x01 \x01(\x08\"m\n\x0fMoveTierRequest\x12\x10\n\x08location\x18\x01 \x01(\t\x12\x10\n\x08shard_id\x18\x02 \x01(\x04\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x13\n\x0b\x61\x63\x63\x65pt_loss\x18\x04 \x01(\x08\x12\x0f\n\x07move_id\x18\x05 \x01(\x06\"^\n\x10MoveTierResponse\x12*\n\x04next\x18\x01 \x01(\x0b\x32\x1c.mainstem.v1.MoveTierRequest\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x12\x0f\n\x07skipped\x18\x03 \x03(\t\"\x12\n\x10UnsetTierRequest\"#\n\x11UnsetTierResponse\x12\x0e\n\x06\x66older\x18\x01 \x01(\t*_\n\x0bTierJobKind\x12\x1d\n\x19TIER_JOB_KIND_UNSPECIFIED\x10\x00\x12\x17\n\x13TIER_JOB_KIND_ERASE\x10\x01\x12\x18\n\x14TIER_JOB_KIND_RECALL\x10\x02\x32\x9d\x04\n\x0bTierService\x12_\n\x10ListStoredShards\x12$.mainstem.v1.ListStoredShardsRequest\x1a%.mainstem.v1.ListStoredShardsResponse\x12\x65\n\x12RestoreStoredShard\x12&.mainstem.v1.RestoreStoredShardRequest\x1a\'.mainstem.v1.RestoreStoredShardResponse\x12\x62\n\x11\x44\x65leteStoredShard\x12%.mainstem.v1.DeleteStoredShardRequest\x1a&.mainstem.v1.DeleteStoredShardResponse\x12M\n\nRunTierJob\x12\x1e.mainstem.v1.RunTierJobRequest\x1a\x1f.mainstem.v1.RunTierJobResponse\x12G\n\x08MoveTier\x12\x1c.mainstem.v1.MoveTierRequest\x1a\x1d.mainstem.v1.MoveTierResponse\x12J\n\tUnsetTier\x12\x1d.mainstem.v1.UnsetTierRequest\x1a\x1e.mainstem.v1.UnsetTierResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -23,38 +23,38 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mainstem.v1.tier_pb2', _glo
 if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\026mainstem/v1;mainstemv1'
-  _globals['_TIERJOBKIND']._serialized_start=1547
-  _globals['_TIERJOBKIND']._serialized_end=1642
+  _globals['_TIERJOBKIND']._serialized_start=1586
+  _globals['_TIERJOBKIND']._serialized_end=1681
   _globals['_STOREDSHARDID']._serialized_start=64
   _globals['_STOREDSHARDID']._serialized_end=135
   _globals['_STOREDSHARD']._serialized_start=138
-  _globals['_STOREDSHARD']._serialized_end=499
-  _globals['_LISTSTOREDSHARDSREQUEST']._serialized_start=501
-  _globals['_LISTSTOREDSHARDSREQUEST']._serialized_end=569
-  _globals['_LISTSTOREDSHARDSRESPONSE']._serialized_start=571
-  _globals['_LISTSTOREDSHARDSRESPONSE']._serialized_end=639
-  _globals['_RESTORESTOREDSHARDREQUEST']._serialized_start=642
-  _globals['_RESTORESTOREDSHARDREQUEST']._serialized_end=816
-  _globals['_RESTORESTOREDSHARDRESPONSE']._serialized_start=819
-  _globals['_RESTORESTOREDSHARDRESPONSE']._serialized_end=953
-  _globals['_SKIPPEDSEQUENCES']._serialized_start=955
-  _globals['_SKIPPEDSEQUENCES']._serialized_end=1002
-  _globals['_DELETESTOREDSHARDREQUEST']._serialized_start=1004
-  _globals['_DELETESTOREDSHARDREQUEST']._serialized_end=1088
-  _globals['_DELETESTOREDSHARDRESPONSE']._serialized_start=1090
-  _globals['_DELETESTOREDSHARDRESPONSE']._serialized_end=1131
-  _globals['_RUNTIERJOBREQUEST']._serialized_start=1133
-  _globals['_RUNTIERJOBREQUEST']._serialized_end=1245
-  _globals['_RUNTIERJOBRESPONSE']._serialized_start=1247
-  _globals['_RUNTIERJOBRESPONSE']._serialized_end=1281
-  _globals['_MOVETIERREQUEST']._serialized_start=1283
-  _globals['_MOVETIERREQUEST']._serialized_end=1392
-  _globals['_MOVETIERRESPONSE']._serialized_start=1394
-  _globals['_MOVETIERRESPONSE']._serialized_end=1488
-  _globals['_UNSETTIERREQUEST']._serialized_start=1490
-  _globals['_UNSETTIERREQUEST']._serialized_end=1508
-  _globals['_UNSETTIERRESPONSE']._serialized_start=1510
-  _globals['_UNSETTIERRESPONSE']._serialized_end=1545
-  _globals['_TIERSERVICE']._serialized_start=1645
-  _globals['_TIERSERVICE']._serialized_end=2186
+  _globals['_STOREDSHARD']._serialized_end=538
+  _globals['_LISTSTOREDSHARDSREQUEST']._serialized_start=540
+  _globals['_LISTSTOREDSHARDSREQUEST']._serialized_end=608
+  _globals['_LISTSTOREDSHARDSRESPONSE']._serialized_start=610
+  _globals['_LISTSTOREDSHARDSRESPONSE']._serialized_end=678
+  _globals['_RESTORESTOREDSHARDREQUEST']._serialized_start=681
+  _globals['_RESTORESTOREDSHARDREQUEST']._serialized_end=855
+  _globals['_RESTORESTOREDSHARDRESPONSE']._serialized_start=858
+  _globals['_RESTORESTOREDSHARDRESPONSE']._serialized_end=992
+  _globals['_SKIPPEDSEQUENCES']._serialized_start=994
+  _globals['_SKIPPEDSEQUENCES']._serialized_end=1041
+  _globals['_DELETESTOREDSHARDREQUEST']._serialized_start=1043
+  _globals['_DELETESTOREDSHARDREQUEST']._serialized_end=1127
+  _globals['_DELETESTOREDSHARDRESPONSE']._serialized_start=1129
+  _globals['_DELETESTOREDSHARDRESPONSE']._serialized_end=1170
+  _globals['_RUNTIERJOBREQUEST']._serialized_start=1172
+  _globals['_RUNTIERJOBREQUEST']._serialized_end=1284
+  _globals['_RUNTIERJOBRESPONSE']._serialized_start=1286
+  _globals['_RUNTIERJOBRESPONSE']._serialized_end=1320
+  _globals['_MOVETIERREQUEST']._serialized_start=1322
+  _globals['_MOVETIERREQUEST']._serialized_end=1431
+  _globals['_MOVETIERRESPONSE']._serialized_start=1433
+  _globals['_MOVETIERRESPONSE']._serialized_end=1527
+  _globals['_UNSETTIERREQUEST']._serialized_start=1529
+  _globals['_UNSETTIERREQUEST']._serialized_end=1547
+  _globals['_UNSETTIERRESPONSE']._serialized_start=1549
+  _globals['_UNSETTIERRESPONSE']._serialized_end=1584
+  _globals['_TIERSERVICE']._serialized_start=1684
+  _globals['_TIERSERVICE']._serialized_end=2225
 # @@protoc_insertion_point(module_scope)

@@ -27,7 +27,7 @@ class StoredShardId(_message.Message):
     def __init__(self, location: _Optional[str] = ..., cluster_id: _Optional[str] = ..., shard_id: _Optional[int] = ...) -> None: ...
 
 class StoredShard(_message.Message):
-    __slots__ = ("id", "cluster_name", "stream_id", "spec", "index", "described_us", "stored_bytes", "end", "first_time_us", "deletions_known_us", "known_tail", "is_listed", "is_shared", "first_shard_id")
+    __slots__ = ("id", "cluster_name", "stream_id", "spec", "index", "described_us", "stored_bytes", "end", "first_time_us", "deletions_known_us", "known_tail", "is_listed", "is_shared", "first_shard_id", "original")
     ID_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_NAME_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
@@ -42,6 +42,7 @@ class StoredShard(_message.Message):
     IS_LISTED_FIELD_NUMBER: _ClassVar[int]
     IS_SHARED_FIELD_NUMBER: _ClassVar[int]
     FIRST_SHARD_ID_FIELD_NUMBER: _ClassVar[int]
+    ORIGINAL_FIELD_NUMBER: _ClassVar[int]
     id: StoredShardId
     cluster_name: str
     stream_id: str
@@ -56,7 +57,8 @@ class StoredShard(_message.Message):
     is_listed: bool
     is_shared: bool
     first_shard_id: int
-    def __init__(self, id: _Optional[_Union[StoredShardId, _Mapping]] = ..., cluster_name: _Optional[str] = ..., stream_id: _Optional[str] = ..., spec: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ..., index: _Optional[int] = ..., described_us: _Optional[int] = ..., stored_bytes: _Optional[int] = ..., end: _Optional[int] = ..., first_time_us: _Optional[int] = ..., deletions_known_us: _Optional[int] = ..., known_tail: _Optional[int] = ..., is_listed: bool = ..., is_shared: bool = ..., first_shard_id: _Optional[int] = ...) -> None: ...
+    original: _types_pb2.Stream
+    def __init__(self, id: _Optional[_Union[StoredShardId, _Mapping]] = ..., cluster_name: _Optional[str] = ..., stream_id: _Optional[str] = ..., spec: _Optional[_Union[_types_pb2.StreamSpec, _Mapping]] = ..., index: _Optional[int] = ..., described_us: _Optional[int] = ..., stored_bytes: _Optional[int] = ..., end: _Optional[int] = ..., first_time_us: _Optional[int] = ..., deletions_known_us: _Optional[int] = ..., known_tail: _Optional[int] = ..., is_listed: bool = ..., is_shared: bool = ..., first_shard_id: _Optional[int] = ..., original: _Optional[_Union[_types_pb2.Stream, _Mapping]] = ...) -> None: ...
 
 class ListStoredShardsRequest(_message.Message):
     __slots__ = ("after",)

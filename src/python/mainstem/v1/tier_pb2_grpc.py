@@ -6,7 +6,7 @@ from mainstem.v1 import tier_pb2 as mainstem_dot_v1_dot_tier__pb2
 
 
 class TierServiceStub(object):
-    """Every method requires the role `admin` and cluster version 6. The nodes use their own credentials for the store.
+    """Every method requires the role `admin`. The nodes use their own credentials for the store.
     """
 
     def __init__(self, channel):
@@ -48,7 +48,7 @@ class TierServiceStub(object):
 
 
 class TierServiceServicer(object):
-    """Every method requires the role `admin` and cluster version 6. The nodes use their own credentials for the store.
+    """Every method requires the role `admin`. The nodes use their own credentials for the store.
     """
 
     def ListStoredShards(self, request, context):
@@ -134,7 +134,7 @@ def add_TierServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class TierService(object):
-    """Every method requires the role `admin` and cluster version 6. The nodes use their own credentials for the store.
+    """Every method requires the role `admin`. The nodes use their own credentials for the store.
     """
 
     @staticmethod

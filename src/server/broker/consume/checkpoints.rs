@@ -44,7 +44,7 @@ impl PendingImport {
     }
 }
 
-fn unexpected() -> ReadError {
+pub(super) fn unexpected() -> ReadError {
     ReadError::Unreachable("another node sent an unexpected response".into())
 }
 
@@ -60,9 +60,8 @@ pub(crate) fn pack(changes: &mut Vec<pb::ConsumerChanges>, bytes: &mut usize, pa
         Some(_) | None => {
             *bytes = size;
             changes.push(pb::ConsumerChanges {
-                existing: None,
                 checkpoints: vec![part],
-                settings_only: false,
+                ..pb::ConsumerChanges::default()
             });
         }
     }
@@ -80,15 +79,6 @@ impl Consumers {
         let request = pb::ConsumerExportRequest {
             scope: Some(Scope::Since(since)),
             wait_us: micros(wait),
-        };
-        self.export(access, request).await
-    }
-
-    /// Exports one page of all consumers in ID order, starting after the ID `after_id`.
-    pub async fn export_consumers(&self, access: &ShardAccess, after_id: u64) -> Result<pb::ConsumerExport, ReadError> {
-        let request = pb::ConsumerExportRequest {
-            scope: Some(Scope::AfterId(after_id)),
-            wait_us: 0,
         };
         self.export(access, request).await
     }
@@ -120,36 +110,29 @@ impl Consumers {
             .ok_or_else(unexpected)
     }
 
-    /// Proposes an import. The local replica must be the leader, and cluster version 3 must be active.
+    /// Proposes an import. The local replica must be the leader.
     pub async fn propose_import(
         &self,
         group: &Group,
         mut import: pb::ImportConsumers,
     ) -> Result<PendingImport, ProposeError> {
         let level = self.view.feature_level();
-        let parts = import.changes.iter_mut().flat_map(|changes| &mut changes.checkpoints);
-        for consumer in parts.filter_map(|part| part.consumer.as_mut()) {
-            // Older nodes would not store these fields, so the replicas would differ.
-            if !Feature::ConsumerFilterEdits.is_active(level) {
-                consumer.filter_revision = 0;
-            }
-            if !Feature::CompleteCopies.is_active(level) {
-                consumer.edits.clear();
-                consumer.starts_in_epoch = None;
-                consumer.change_token = 0;
-                consumer.changed_us = 0;
-            }
+        if !Feature::ConsumerSets.is_active(level) {
+            import
+                .changes
+                .iter_mut()
+                .for_each(pb::ConsumerChanges::limit_to_version6);
         }
         let op = pb::group_command::Op::ImportConsumers(import);
         let pending = group.submit(level, op).await?;
         Ok(PendingImport(group.id, pending))
     }
 
-    async fn checkpoint_request(&self, access: &ShardAccess, request: What) -> Result<pb::RelayCheckpoints, ReadError> {
-        if !Feature::StandbyConsumers.is_active(self.view.feature_level()) {
-            let message = "consumer checkpoints need cluster version 3; see `mainstem cluster upgrade`";
-            return Err(ReadError::BadRequest(message.into()));
-        }
+    pub(super) async fn checkpoint_request(
+        &self,
+        access: &ShardAccess,
+        request: What,
+    ) -> Result<pb::RelayCheckpoints, ReadError> {
         match self.consumer_request(access, request).await? {
             ConsumerResponse::Checkpoints(response) => Ok(response),
             ConsumerResponse::NoConsumer(_) => Err(ReadError::Removed),
@@ -204,10 +187,8 @@ impl Consumers {
         if shared.collects_consumers() {
             return Err(ReadError::Unreachable(super::COLLECTING.into()));
         }
-        let since = match request.scope {
-            Some(Scope::Since(since)) => since,
-            Some(Scope::AfterId(after)) => return self.export_page(shared, after).await,
-            None => return Err(ReadError::BadRequest("the consumer export has no scope".into())),
+        let Some(Scope::Since(since)) = request.scope else {
+            return Err(ReadError::BadRequest("the consumer export has no scope".into()));
         };
         let mut changes = shared.watch_consumers();
         if shared.consumer_cursor() == since {
@@ -230,18 +211,13 @@ impl Consumers {
             }
             export.changes[0].existing = Some(pb::ConsumerIds { ids });
         }
+        for changes in &mut export.changes {
+            changes.version = found.version.map(pb::ConsumerSetVersion::partial);
+        }
+        if let Some(last) = export.changes.last_mut().filter(|_| !export.more) {
+            last.version = found.version;
+        }
         Ok(export)
-    }
-
-    async fn export_page(&self, shared: &ShardHandle, after: u64) -> Result<pb::ConsumerExport, ReadError> {
-        let ids = shared.consumer_ids_after(after, EXPORT_CONSUMERS_MAX);
-        let ids = ids.ok_or(ReadError::ReplicaUnavailable)?;
-        let (export, count) = self.read_checkpoints(shared, ids.clone(), false).await?;
-        Ok(pb::ConsumerExport {
-            last_id: ids[..count].last().copied().unwrap_or(after),
-            more: count < ids.len() || count == EXPORT_CONSUMERS_MAX,
-            ..export
-        })
     }
 
     /// Reads the checkpoints of `ids` up to the size limit. Also returns how many of the IDs are covered. With

@@ -462,10 +462,12 @@ impl Dispatcher {
     fn response(&self, has_any: bool) -> pb::RelayConsumed {
         let status = self.shared.consumer(self.consumer).unwrap_or_default();
         let at = self.shared.positions();
+        let next = first_unclaimed(&self.shared, &status, &at);
         pb::RelayConsumed {
             has_any,
             tail: at.tail.get(),
-            next: first_unclaimed(&self.shared, &status, &at).get(),
+            next: next.get(),
+            unused: self.shared.unused_in(next..at.tail),
             holder: status.holder.0,
             generation: status.holder.1,
             has_ranks: self.priorities.has_priorities(),

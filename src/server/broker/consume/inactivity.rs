@@ -1,6 +1,6 @@
 //! Tracks consumer activity on a shard's leader, so that inactive consumers can be deleted.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -77,11 +77,12 @@ impl Consumers {
         shards.iter().map(|shared| shared.shard).collect()
     }
 
-    /// Returns the local shards that have standby consumers.
-    pub fn shards_with_standby(&self) -> BTreeSet<ShardId> {
-        let mut shards = self.groups.directory().with_consumers();
-        shards.retain(|shared| shared.has_standby());
-        shards.iter().map(|shared| shared.shard).collect()
+    /// Returns the locally led shards that have consumers, with the revisions of their settings.
+    pub fn revisions_of_shards_with_consumers(&self) -> Vec<(ShardId, u64)> {
+        let shards = self.groups.directory().with_consumers().into_iter();
+        let led = shards.filter(|shared| self.confirmed_local_leader(shared.shard).is_some());
+        led.map(|shared| (shared.shard, shared.positions().revision.get()))
+            .collect()
     }
 
     /// Returns the locally led shards that await the first shard's consumers, with the revisions of their settings.

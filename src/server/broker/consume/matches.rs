@@ -3,8 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use mainstem_protocol::feature::Feature;
-
 use super::backlog::{Backlog, ScanLimit, backlogs, first_unclaimed};
 use super::dispatcher::Dispatcher;
 use crate::machine::ConsumerStatus;
@@ -87,10 +85,7 @@ impl Dispatcher {
     /// Returns a range of messages that are known not to match the filters. The next log entry moves the consumer past
     /// that range.
     pub(super) fn unmatched(&self) -> Option<pb::Unmatched> {
-        if self.matches.subscription.is_none() || !Feature::SkipUnmatched.is_active(self.view.feature_level()) {
-            return None;
-        }
-        if self.shared.awaits_consumers().is_some() {
+        if self.matches.subscription.is_none() || self.shared.awaits_consumers().is_some() {
             return None;
         }
         let (status, at) = (self.shared.consumer(self.consumer)?, self.shared.positions());

@@ -17,6 +17,7 @@ mod queue;
 mod rate_limit;
 mod replay;
 mod report;
+mod sets;
 mod shard_backlogs;
 mod stats;
 mod supply;
@@ -26,7 +27,6 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
@@ -131,18 +131,23 @@ impl Consumers {
             What::Consume(consume) => Duration::from_micros(consume.wait_us),
             What::Look(look) => Duration::from_micros(look.wait_us),
             What::Export(export) => Duration::from_micros(export.wait_us),
-            What::Set(_) | What::Remove(_) | What::Summary(_) | What::Import(_) => Duration::ZERO,
+            What::Set(_)
+            | What::Remove(_)
+            | What::Summary(_)
+            | What::Import(_)
+            | What::QuerySet(_)
+            | What::Install(_) => Duration::ZERO,
         };
         let started = Instant::now();
         let shard = access.place.shard;
         // If an attempt to make a change fails, the change may still have been committed.
         let is_change = match &request {
-            What::Set(_) | What::Remove(_) | What::Import(_) => true,
+            What::Set(_) | What::Remove(_) | What::Import(_) | What::Install(_) => true,
             What::Consume(consume) => consume.settled.iter().any(|settled| {
                 use pb::SettledKind::{Dropped, Ended, Revived};
                 matches!(settled.kind(), Dropped | Ended | Revived)
             }),
-            What::Look(_) | What::Export(_) | What::Summary(_) => false,
+            What::Look(_) | What::Export(_) | What::Summary(_) | What::QuerySet(_) => false,
         };
         let mut may_have_applied = false;
         let mut backoff = leader_backoff();
@@ -352,9 +357,6 @@ impl Consumers {
                     }),
                 );
             }
-            What::Import(_) if !Feature::StandbyConsumers.is_active(self.view.feature_level()) => {
-                return Err(rejected("the shard's leader has not activated cluster version 3 yet"));
-            }
             What::Import(import) => {
                 let imported = async { self.propose_import(&group, import).await?.outcome().await };
                 imported.await.map(|imported| {
@@ -364,6 +366,8 @@ impl Consumers {
                     })
                 })
             }
+            What::QuerySet(query) => self.serve_set_query(&group, &shared, &query).await,
+            What::Install(install) => self.serve_install(&group, shard, install).await,
             What::Set(set) => {
                 let consumer = set.consumer.as_ref().map_or(0, |consumer| consumer.id);
                 // Creating, editing and resetting a consumer all count as use.
@@ -421,10 +425,11 @@ impl Consumers {
         };
         match applied {
             Applied::Command(GroupOutcome::ConsumerSet(set)) => Ok(ConsumerResponse::Set(pb::RelayConsumerSet {
+                step: set.as_ref().ok().copied().flatten(),
                 conflict: set.err().map(conflict_to_pb),
             })),
-            Applied::Command(GroupOutcome::ConsumerRemoved { existed }) => {
-                Ok(ConsumerResponse::Removed(pb::RelayConsumerRemoved { existed }))
+            Applied::Command(GroupOutcome::ConsumerRemoved { existed, step }) => {
+                Ok(ConsumerResponse::Removed(pb::RelayConsumerRemoved { existed, step }))
             }
             Applied::Command(GroupOutcome::Consumed(consumed)) => Ok(ConsumerResponse::Consumed(pb::RelayConsumed {
                 settled: consumed.settled.iter().sum(),

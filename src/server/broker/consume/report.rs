@@ -4,6 +4,7 @@ use std::ops::{Bound, Range};
 
 use super::backlog::first_unclaimed;
 use crate::machine::{Claimed, ConsumerStatus};
+use crate::model::Sequence;
 use crate::raft::{Positions, ShardHandle};
 use crate::wire::{internal as pb, v1};
 
@@ -80,7 +81,8 @@ fn consumer_report(
     let skipped = if status.filters().is_empty() && !at.has_schedules {
         let below_floor = |range: &Range<u64>| range.end.min(at.floor.get()).saturating_sub(range.start);
         let undelivered = status.returned_unused.iter().map(below_floor).sum::<u64>();
-        status.skipped + undelivered + at.floor.get().saturating_sub(status.next)
+        let unused = shared.unused_in(Sequence::new(status.next)..at.floor);
+        status.skipped + undelivered + at.floor.get().saturating_sub(status.next + unused)
     } else {
         0
     };
@@ -100,6 +102,7 @@ fn consumer_report(
             dead_letters: status.dead,
             skipped,
             tail: at.tail.get(),
+            unused: shared.unused_in(Sequence::new(next)..at.tail),
             sessions: shared.sessions.count(status.consumer.id),
             ..v1::ConsumerShard::default()
         }),

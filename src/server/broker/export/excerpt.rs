@@ -1,4 +1,4 @@
-//! Reads the parts of a shard that a backup needs, from a snapshot or from the live shard.
+//! Reads the parts of a shard that a backup needs, from a snapshot.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,6 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::Part;
-use crate::base::boxed;
 use crate::consume::checkpoints::{EXPORT_BYTES, pack};
 use crate::error::ReadError;
 use crate::machine::consumer::ConsumerState;
@@ -18,7 +17,6 @@ use crate::storage::StoredShard;
 use crate::wire::internal as pb;
 use crate::wire::outline;
 use crate::wire::v1::RetentionPolicy;
-use crate::{Broker, Consistency, ShardAccess};
 
 /// Maximum number of batches and of records whose deletions are in one excerpt.
 const DELETED_BATCHES_MAX: usize = 4_096;
@@ -26,6 +24,23 @@ const DELETED_RECORDS_MAX: usize = 100_000;
 /// The average size of a page of trimmed message IDs, and the size at which any page of IDs is full.
 const ID_PAGE_BYTES: u64 = 256 << 10;
 const ID_PAGE_BYTES_MAX: usize = 1 << 20;
+
+/// Returns the mark of the writer epoch that has the last message below `tail`.
+pub fn epoch_mark_at(epochs: &[pb::EpochStart], tail: u64) -> u64 {
+    let epoch = epochs.iter().rfind(|epoch| epoch.start < tail);
+    epoch.map_or(0, |epoch| epoch.mark)
+}
+
+/// Returns the part of a shard's record that a restore from a backup or from the tier takes over.
+pub(crate) fn exported_state(record: &pb::ShardRecord) -> pb::PieceState {
+    pb::PieceState {
+        expired_marker: record.expired_marker,
+        epoch_mark: Some(epoch_mark_at(&record.epochs, record.tail)),
+        gathered: record.sources.clone(),
+        gathered_at: record.tail,
+        ..pb::PieceState::default()
+    }
+}
 
 /// Returns a shard's positions, and one part of its data.
 pub fn read_excerpt(snapshot: &dyn StoredShard, part: Option<Part>) -> Result<pb::ShardExcerpt, ReadError> {
@@ -58,7 +73,7 @@ pub fn read_excerpt(snapshot: &dyn StoredShard, part: Option<Part>) -> Result<pb
             }
         }
         Some(Part::State(_)) => {
-            let state = excerpt.state.insert(pb::PieceState::default());
+            let state = excerpt.state.insert(exported_state(&record));
             let confirmation = record.confirmation.unwrap_or_default();
             let lost = confirmation.lost_backlog.unwrap_or_default().unexamined();
             // The restored stream will never receive the replacements that a mirror awaits.
@@ -72,10 +87,6 @@ pub fn read_excerpt(snapshot: &dyn StoredShard, part: Option<Part>) -> Result<pb
                 }
                 state.ids = Some(ids);
             }
-            state.expired_marker = record.expired_marker;
-            let epoch = record.epochs.iter().rfind(|epoch| epoch.start < record.tail);
-            state.epoch_mark = Some(epoch.map_or(0, |epoch| epoch.mark));
-            (state.gathered, state.gathered_at) = (record.sources, record.tail);
         }
         Some(Part::Batches(range)) => {
             let found = snapshot.batches(Sequence::new(range.from), FILL_BYTES.min(range.bytes_max as usize));
@@ -234,53 +245,4 @@ fn consumers(
         (page.last_id, page.more) = (id, total_bytes >= EXPORT_BYTES);
     }
     Ok(page)
-}
-
-impl Broker {
-    /// Reads from a shard that cannot be pinned before cluster version 4. The shard can change between two calls. The
-    /// excerpt's positions are taken after its data.
-    #[boxed]
-    pub async fn live_excerpt(&self, access: &ShardAccess, part: Option<Part>) -> Result<pb::ShardExcerpt, ReadError> {
-        let access = self.replicas.ready(access, Consistency::Linearizable).await?;
-        let reader = |from, bytes| self.mirroring.chunk_reader(&access, from).with_chunk_bytes(bytes);
-        let mut excerpt = pb::ShardExcerpt::default();
-        match part {
-            None | Some(Part::Release(_) | Part::TrimmedIdsFrom(_)) => {}
-            Some(Part::ConsumersAfter(after)) => {
-                excerpt.consumers = Some(self.consumers.export_consumers(&access, after).await?);
-            }
-            Some(Part::DeletedFrom(from)) => {
-                excerpt.deleted = self.mirroring.deleted(&access, Sequence::new(from)).await?;
-                excerpt.deleted.truncate(DELETED_BATCHES_MAX);
-            }
-            Some(Part::State(_)) => {
-                let state = excerpt.state.insert(pb::PieceState::default());
-                let mut reader = reader(access.positions().tail, 1);
-                state.expired_marker = reader.next().await?.expired_marker;
-                let (gathered, gathered_at) = reader.source_progress();
-                (state.gathered, state.gathered_at) = (gathered.to_vec(), gathered_at.get());
-                if access.positions().ids_purged > 0 {
-                    state.ids = Some(self.mirroring.known_ids(&access).await?);
-                }
-            }
-            Some(Part::Batches(range)) => {
-                let mut reader = reader(Sequence::new(range.from), range.bytes_max as usize);
-                excerpt.batches = reader.next().await?.batches;
-            }
-        }
-        let at = self
-            .replicas
-            .ready(&access, Consistency::Linearizable)
-            .await?
-            .positions();
-        Ok(pb::ShardExcerpt {
-            floor: at.floor.get(),
-            tail: at.tail.get(),
-            messages: at.messages,
-            bytes: at.bytes,
-            has_schedules: at.has_schedules,
-            last_deletion: at.last_deletion,
-            ..excerpt
-        })
-    }
 }

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
@@ -27,7 +26,8 @@ use crate::router::{READ_TIMEOUT, Reply, Router, Target};
 use crate::wire::internal as pb;
 use crate::{Consistency, Replicas, ShardAccess, ShardSource};
 
-pub use excerpt::read_excerpt;
+pub(crate) use excerpt::exported_state;
+pub use excerpt::{epoch_mark_at, read_excerpt};
 pub use pb::relay_export::Part;
 
 const LIMIT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -80,12 +80,10 @@ impl Exports {
         exports
     }
 
-    /// Pins a shard on any of its replicas, after a read barrier. Returns `None` if the shard is on other nodes that may
-    /// not support snapshots.
+    /// Pins a shard on any of its replicas, after a read barrier.
     #[boxed]
-    pub async fn pin(self: &Arc<Self>, access: &ShardAccess) -> Result<Option<pb::ExportSnapshot>, ReadError> {
-        let local = self.pin_local(access).await?;
-        if local.is_some() || !Feature::RemoteSnapshots.is_active(self.router.view.feature_level()) {
+    pub async fn pin(self: &Arc<Self>, access: &ShardAccess) -> Result<pb::ExportSnapshot, ReadError> {
+        if let Some(local) = self.pin_local(access).await? {
             return Ok(local);
         }
         let call = pb::RelayExport {
@@ -102,7 +100,7 @@ impl Exports {
             READ_TIMEOUT,
             parse,
         );
-        pinned.await.map(Some)
+        pinned.await
     }
 
     /// Returns `None` if this node has no current replica of the shard.

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use mainstem_protocol::feature::Feature;
 use prost::Message;
 use tokio::time::Instant;
 
@@ -57,7 +56,7 @@ fn calls_of(entries: Vec<Entry>, group: GroupId, feature_level: u32) -> Vec<(Byt
             bundle: Vec::new(),
         };
         let payload = Bytes::from(call.encode_to_vec());
-        if Feature::Bundles.is_active(feature_level) && payload.len() <= SMALL_BYTES {
+        if payload.len() <= SMALL_BYTES {
             small.push((payload, entry.ticket));
         } else {
             calls.push((payload, vec![entry.ticket]));

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::buckets::delete_marker_ttl;
 use super::rollup::Rollups;
+use super::schedule_owners::{has_repetitions, set_owners, stored_owner};
 use super::schedules::{check_no_target, check_schedule, parse_schedule};
 use super::transform::stored_subject;
 use crate::base::clock::Clock;
@@ -182,5 +183,9 @@ pub fn for_stored_batch(
             let _ = builder.rollups.add(stream, &record);
         }
     }
-    builder.instructions()
+    let mut instructions = builder.instructions()?;
+    if has_repetitions(&instructions) {
+        set_owners(&mut instructions, batch, stored_owner);
+    }
+    Some(instructions)
 }

@@ -13,6 +13,7 @@ pub mod restriction;
 pub(super) mod resume;
 mod rollup;
 pub(super) mod rounds;
+pub mod schedule_owners;
 mod schedules;
 pub mod transform;
 pub mod validate;

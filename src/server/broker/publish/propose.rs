@@ -42,8 +42,7 @@ pub(super) async fn propose(rounds: &Rounds, replica: &Group, entries: Vec<Entry
             window_us: clock.dedup_now_us(at.map_or(0, |at| at.duplicate_window_us)),
         }));
         let retention = router.view.stream_of(entry.shard).map(|stream| stream.spec.retention());
-        let footprint =
-            Footprint::of_publish(feature_level, entry.shard, entry.work).map(|it| it.with_retention(retention));
+        let footprint = Some(Footprint::of_publish(entry.shard, entry.work).with_retention(retention));
         let command = pb::GroupCommand { feature_level, op }.encode_to_vec();
         match replica.stage(command.into(), footprint, urgency).await {
             Ok(pending) => {

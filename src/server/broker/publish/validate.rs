@@ -1,23 +1,21 @@
 //! Validates each batch once, before it enters the log, so that it can always be applied and read.
 
 use bytes::Bytes;
-use mainstem_protocol::feature::Feature;
 
 use super::counters::{check_increment, check_size_with_totals};
 use super::instructions::InstructionsBuilder;
 use super::restriction::Restriction;
-use super::transform::{check_stored_subject, slot_of, stored_subject};
+use super::transform::{check_stored_subject, slot_of};
 use crate::base::abbreviate_list;
 use crate::base::clock::Clock;
 use crate::control::view::StreamView;
 use crate::error::PublishError;
-use crate::model::batch::{BatchError, BatchHeader, BatchView, RecordError, RecordView, has_long_subjects};
+use crate::model::batch::{BatchError, BatchHeader, BatchView, RecordError, RecordView};
 use crate::model::limits::{MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_MAX};
 use crate::model::partition::Partitioning;
-use crate::model::schedule::{TARGET, value_of};
 use crate::model::subject::{SubjectError, validate_subject};
 use crate::wire::kafka::{FLAGS, is_digest_subject, key_prefix, keyed_subject};
-use crate::wire::{internal as pb, raised_limits, v1};
+use crate::wire::{internal as pb, v1};
 
 /// Maximum number of subjects listed in an error message.
 const SUBJECTS_NAMED: usize = 5;
@@ -136,29 +134,6 @@ pub fn validate_batch(
     wrong.map_or(Ok(instructions.instructions()), Err)
 }
 
-/// Rejects the records of a validated batch that would store a subject which is too long for the feature level.
-pub fn check_subject_lengths(level: u32, stream: &StreamView, batch: &Bytes) -> Result<(), BatchFault> {
-    let has_schedules = stream.spec.allow_schedules;
-    if Feature::RaisedLimits.is_active(level)
-        || !(has_long_subjects(batch) || has_schedules || stream.transform.is_some())
-    {
-        return Ok(());
-    }
-    let view = BatchView::trusted(batch.clone()).map_err(|e| map_parse_error(batch, e))?;
-    let mut wrong: Option<BatchFault> = None;
-    for record in view.records().flatten() {
-        let mut bytes = record.subject.len().max(stored_subject(stream, record.subject)?.len());
-        if has_schedules && let Some(target) = value_of(record.headers, TARGET) {
-            bytes = bytes.max(target.len());
-        }
-        if let Err(error) = raised_limits::check_length(bytes, level) {
-            let fault = wrong.get_or_insert_with(|| PublishError::BadMessage(error.to_string()).into());
-            fault.records.push(record.position);
-        }
-    }
-    wrong.map_or(Ok(()), Err)
-}
-
 /// Checks that the stream accepts a record. `checked` is a subject that has already passed validation.
 fn check_record(
     stream: &StreamView,
@@ -226,7 +201,12 @@ fn check_compacted_key(spec: &v1::StreamSpec, subject: &str, key: &[u8]) -> Resu
 fn has_key_tokens(spec: &v1::StreamSpec, subject: &str, key: &[u8]) -> bool {
     // Clients use the stream's name as the default subject, and a successor accepts that of its predecessor.
     let is_default = subject == spec.name || subject == key_prefix(spec);
-    !is_default && str::from_utf8(key).is_ok_and(|key| format!(".{subject}.").contains(&format!(".{key}.")))
+    let mut suffixes = subject
+        .match_indices('.')
+        .map(|(dot, _)| &subject[dot + 1..])
+        .chain([subject]);
+    let starts_with_key = |suffix: &str| matches!(suffix.as_bytes().strip_prefix(key), Some([] | [b'.', ..]));
+    !is_default && suffixes.any(starts_with_key)
 }
 
 /// Returns `true` if even an empty stream would reject the batch. That happens if the batch exceeds the limits of a

@@ -3,11 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use mainstem_protocol::feature::Feature;
-
 use super::lookup::Lookups;
 use super::reader::damaged;
 use crate::error::ReadError;
+use crate::machine::Epochs;
 use crate::machine::port::{ShardView, ViewError};
 use crate::model::{Sequence, ShardId};
 use crate::raft::{Positions, ShardHandle};
@@ -29,10 +28,6 @@ impl Lookups {
         }
         let found = match &access.source {
             ShardSource::Local { shared, .. } => self.last_local(shared, n).await?,
-            // Nodes of cluster version 1 do not support this request.
-            ShardSource::Remote(_) if !Feature::RemoteLastN.is_active(self.view.feature_level()) => {
-                Sequence::new(at.visible_tail().get().saturating_sub(n))
-            }
             ShardSource::Remote(remote) => {
                 let found = remote.look_up(pb::relay_lookup::What::Last(n)).await?;
                 found.map_or(at.floor, Sequence::new)
@@ -41,17 +36,23 @@ impl Lookups {
         Ok(found.max(at.floor))
     }
 
+    /// Returns the sequence after the last message, or the visible tail if the shard is empty.
+    pub async fn end_of_messages(&self, access: &ShardAccess) -> Result<Sequence, ReadError> {
+        let tail = access.positions().visible_tail();
+        Ok(self.last(access, 1).await?.plus(1).min(tail))
+    }
+
     /// Like [`last`](Self::last), but reads the local replica.
     pub(crate) async fn last_local(&self, shared: &ShardHandle, n: u64) -> Result<Sequence, ReadError> {
         let at = shared.positions();
         if let Some(known) = start_from_positions(&at, n) {
             return Ok(known);
         }
-        let (state, shard) = (self.groups.state().clone(), shared.shard);
+        let (state, shard, (epochs, _)) = (self.groups.state().clone(), shared.shard, shared.epochs());
         let found = self
             .groups
             .read_disk(shared.group(), move || {
-                scan_backwards(&state, shard, at.visible_tail(), n, SCAN_TIMEOUT)
+                scan_backwards(&state, shard, &epochs, at.visible_tail(), n, SCAN_TIMEOUT)
             })
             .await?
             .map_err(damaged)?;
@@ -63,7 +64,8 @@ impl Lookups {
 /// Returns the sequence at which the last `n` messages start, if it can be computed without a scan. That is the case if
 /// `n` covers all messages or no message was deleted.
 fn start_from_positions(at: &Positions, n: u64) -> Option<Sequence> {
-    if n >= at.messages {
+    // The last message is located exactly, even if it is the only one.
+    if n.max(1) > at.messages || (n == at.messages && n > 1) {
         return Some(at.floor);
     }
     let is_dense = at.messages == at.tail.since(at.floor);
@@ -74,6 +76,7 @@ fn start_from_positions(at: &Positions, n: u64) -> Option<Sequence> {
 fn scan_backwards(
     state: &StateDb,
     shard: ShardId,
+    epochs: &Epochs,
     tail: Sequence,
     n: u64,
     timeout: Duration,
@@ -81,6 +84,7 @@ fn scan_backwards(
     let started = Instant::now();
     let (mut at, mut left) = (tail, n);
     while left > 0 {
+        at = epochs.before_gaps(at);
         if started.elapsed() >= timeout {
             return Ok(Sequence::new(at.get().saturating_sub(left)));
         }

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use prost::Message;
-
 use super::reader::{damaged, storage};
 use crate::base::boxed;
 use crate::control::view::View;
@@ -136,24 +134,6 @@ impl Lookups {
             .await?;
         self.ensure_still_local(shared)?;
         found
-    }
-
-    /// Returns the last producer sequence that the local replica has applied for a producer ID and epoch. Only nodes of
-    /// cluster version 1 request this; later versions use
-    /// [`producer_sequences`](crate::Publishes::producer_sequences).
-    pub(crate) fn producer_sequence_local(
-        &self,
-        shared: &ShardHandle,
-        producer: u64,
-        epoch: u64,
-    ) -> Result<Option<u64>, ReadError> {
-        let records = self.groups.state().producers(shared.shard).map_err(storage)?;
-        self.ensure_still_local(shared)?;
-        let Some((_, raw)) = records.into_iter().find(|(id, _)| *id == producer) else {
-            return Ok(None);
-        };
-        let record = pb::ProducerRecord::decode(raw).map_err(damaged)?;
-        Ok((record.epoch == epoch).then_some(record.sequence))
     }
 }
 

@@ -49,7 +49,7 @@ pub(crate) struct Fetched {
 }
 
 /// The number of messages that had been removed from the shard when batches were fetched. If the number has grown
-/// since, the batches may contain deleted messages. `None` if the other node did not report it.
+/// since, the batches may contain deleted messages. `None` before the first fetch.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DeletionVersion(Option<u64>);
 
@@ -69,8 +69,7 @@ pub struct RemoteShard {
     /// This stream's position in each of its source streams at the last fetch, and an exclusive upper bound on the
     /// sequences of the messages copied by then.
     source_progress: Mutex<(Arc<[pb::SourceStamp]>, Sequence)>,
-    /// Time of the last long-poll response. Set only if the responding node reports deletions, by responding to the
-    /// poll as soon as messages are deleted.
+    /// Time of the last long-poll response. The polled replica responds as soon as messages are deleted.
     deletions_reported: Mutex<Option<Instant>>,
     /// Highest sequence of an expired delete marker reported by any fetch.
     expired_marker: AtomicU64,
@@ -78,7 +77,7 @@ pub struct RemoteShard {
 
 /// Returns `true` if the shard state `at` is newer than `known`. A lagging replica may report an older state.
 pub(crate) fn has_advanced(at: &Positions, known: &Positions) -> bool {
-    // An earlier release does not send `complete_tail`.
+    // 0 means that the value is unknown.
     let is_more_complete = (1..at.standby.complete_tail.get()).contains(&known.standby.complete_tail.get());
     at.tail > known.tail
         || at.floor > known.floor
@@ -134,7 +133,7 @@ impl RemoteShard {
         if let Some(fresh) = fresh {
             *self.fresh.lock() = Some((fresh, Instant::now()));
         }
-        *self.deletions_reported.lock() = at.last_deletion.map(|_| Instant::now());
+        *self.deletions_reported.lock() = Some(Instant::now());
         self.update_positions(&positions_from_pb(at));
     }
 

@@ -1,6 +1,5 @@
 //! Finds where a search by timestamp must read. A timestamp is the event time, or else the append time.
 
-use mainstem_protocol::feature::Feature;
 use prost::Message as _;
 
 use super::lookup::Lookups;
@@ -30,11 +29,10 @@ impl Lookups {
         };
         match &access.source {
             ShardSource::Local { shared, .. } => self.next_by_timestamp_local(shared, search).await,
-            ShardSource::Remote(remote) if Feature::TimeIndex.is_active(self.view.feature_level()) => {
+            ShardSource::Remote(remote) => {
                 let found = remote.look_up(pb::relay_lookup::What::Timestamp(search)).await?;
                 Ok(found.map(Sequence::new))
             }
-            ShardSource::Remote(_) => Ok(self.first_at(access, time).await?.map(|first| first.max(from))),
         }
     }
 

@@ -364,10 +364,9 @@ pub(crate) fn positions_to_pb(at: &Positions) -> pb::RelayPositions {
     }
 }
 
-/// Decodes a shard's tail, first retained sequence and counters. If the other node does not report how many messages
-/// were deleted individually, all removed messages are assumed to have been.
+/// Decodes a shard's tail, first retained sequence and counters.
 pub(crate) fn positions_from_pb(at: &pb::RelayPositions) -> Positions {
-    let positions = Positions {
+    Positions {
         floor: Sequence::new(at.floor),
         tail: Sequence::new(at.tail),
         term: Term::new(at.term),
@@ -395,7 +394,7 @@ pub(crate) fn positions_from_pb(at: &pb::RelayPositions) -> Positions {
         closed: at.closed,
         max_age_us: None,
         removed: at.removed,
-        last_deletion: 0,
+        last_deletion: at.last_deletion(),
         ids: 0,
         offloaded: at.offloaded.unwrap_or_default(),
         ids_purged: at.ids_purged,
@@ -403,10 +402,6 @@ pub(crate) fn positions_from_pb(at: &pb::RelayPositions) -> Positions {
         has_schedules: at.has_schedules,
         has_ttls: at.has_ttls,
         has_history: at.has_history,
-    };
-    Positions {
-        last_deletion: at.last_deletion.unwrap_or_else(|| positions.removed_messages()),
-        ..positions
     }
 }
 

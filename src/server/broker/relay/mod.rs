@@ -487,11 +487,6 @@ async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
             .last_local(shared, n)
             .await
             .map(|found| Some(found.get())),
-        pb::relay_lookup::What::Producer(producer) => {
-            broker
-                .lookups
-                .producer_sequence_local(shared, producer.producer_id, producer.epoch)
-        }
         pb::relay_lookup::What::DeletedFrom(_)
         | pb::relay_lookup::What::RecentDeletions(_)
         | pb::relay_lookup::What::Dedup(_)

@@ -17,6 +17,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(super) struct Described {
     stream: StreamId,
     revision: Revision,
+    /// The mark of the shard's newest writer epoch.
+    epoch: u64,
     floor: u64,
 }
 
@@ -36,15 +38,21 @@ impl Tier {
         }
     }
 
-    /// Writes a shard's description, unless it has the stream's revision, and a floor of at least `floor`.
+    /// Writes a shard's description, unless it has the stream's revision, the shard's epochs, and a floor of at least `floor`.
     pub(super) async fn describe(&self, shard: ShardId, stream: &StreamView, floor: u64) -> Result<(), TierError> {
-        let is_current =
-            |known: &Described| known.stream == stream.id && known.revision >= stream.revision && known.floor >= floor;
-        if !self.has_recovery() || self.described.lock().get(&shard).is_some_and(is_current) {
+        let Some((handle, _)) = self.led(shard) else {
+            return Ok(());
+        };
+        let (epochs, _) = handle.epochs();
+        let is_current = |known: &Described| {
+            (known.stream, known.epoch) == (stream.id, epochs.newest())
+                && known.revision >= stream.revision
+                && known.floor >= floor
+        };
+        if self.described.lock().get(&shard).is_some_and(is_current) {
             return Ok(());
         }
-        let place = stream.shards.iter().find(|place| place.shard == shard);
-        let Some(((handle, _), place)) = self.led(shard).zip(place) else {
+        let Some(place) = stream.shards.iter().find(|place| place.shard == shard) else {
             return Ok(());
         };
         let description = pb::ShardDescription {
@@ -55,6 +63,8 @@ impl Tier {
             first_shard_id: stream.shards.first().map_or(0, |first| first.shard.get()),
             floor: handle.positions().floor.get(),
             time_us: self.broker.clock.now_us(),
+            original: Some(self.broker.view.describe_original(stream)),
+            epochs: epochs.starts(),
         };
         let store = self.frames.store()?;
         let key = description_key(shard);
@@ -65,6 +75,7 @@ impl Tier {
         let described = Described {
             stream: stream.id,
             revision: stream.revision,
+            epoch: epochs.newest(),
             floor: description.floor,
         };
         self.described.lock().insert(shard, described);

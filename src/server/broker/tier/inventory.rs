@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
+use super::shard_record;
 use crate::error::ReadError;
+use crate::export::exported_state;
 use crate::machine::port::ShardView as _;
 use crate::model::{Sequence, ShardId, StoredBatch};
 use crate::raft::Positions;
@@ -122,6 +124,7 @@ impl Inventory<'_> {
             tail: self.at.tail.get(),
             first: self.at.offloaded.first,
             end: self.at.offloaded.end,
+            exported: Some(exported_state(&shard_record(self.state, self.shard)?)),
             first_time_us: self.at.first_time.map(|time| time.get()),
             ..pb::SweptState::default()
         };
@@ -154,12 +157,12 @@ impl Inventory<'_> {
     }
 }
 
-/// Estimates the totals of an object of release 0.3.0 from its first frame.
+/// Estimates the totals of an object that was stored without them, from its first frame.
 fn estimate(record: &StoredBatch, first: &pb::Outline, name: &SegmentName) -> pb::ObjectTotals {
     let frames = (name.sequences.end - name.sequences.start).div_ceil(record.stored_count().max(1));
     pb::ObjectTotals {
         bytes: frames.saturating_mul(first.message_bytes),
         outline_bytes: frames.saturating_mul((first.skeletons.len() + OUTLINE_OVERHEAD_BYTES) as u64),
-        erased: 0,
+        ..pb::ObjectTotals::default()
     }
 }

@@ -22,7 +22,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{RwLock, Semaphore};
@@ -174,11 +173,6 @@ impl Tier {
 
     fn settings(&self) -> pb::TierRecord {
         self.cluster().tier.unwrap_or_default()
-    }
-
-    /// Returns whether all nodes understand descriptions and generations.
-    fn has_recovery(&self) -> bool {
-        Feature::TierRecovery.is_active(self.broker.view.feature_level())
     }
 
     fn cluster(&self) -> pb::ClusterRecord {

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use mainstem_objects::{Entry, directory};
+use mainstem_objects::Entry;
 
 use super::store::Store;
 use super::{Tier, TierError};
@@ -26,6 +26,15 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn marker_of(cluster: &pb::ClusterRecord) -> String {
     format!("{OWNERS}/{}", cluster.rescued_us)
+}
+
+/// Returns whether a key is a cluster's or a node's marker, rather than a temporary file or another tool's object.
+fn is_marker(key: &str) -> bool {
+    let is_number = |text: &str, radix| u128::from_str_radix(text, radix).is_ok();
+    match key.strip_prefix(NODE_PREFIX).and_then(|rest| rest.split_once('-')) {
+        Some((node, identity)) => is_number(node, 10) && is_number(identity, 16),
+        None => key.split_once('/').is_some_and(|(_, time)| is_number(time, 10)),
+    }
 }
 
 /// Returns a number that differs in a file-level copy of a directory.
@@ -69,7 +78,7 @@ impl Store {
     pub async fn markers(&self) -> Result<Owners, TierError> {
         let listed = tokio::time::timeout(TIMEOUT, self.list(OWNERS)).await;
         let mut owners = listed.map_err(|_| TierError::TimedOut)??;
-        owners.retain(|owner| directory::unfinished_key(&owner.key).is_none());
+        owners.retain(|owner| is_marker(&owner.key));
         Ok(Owners(owners))
     }
 
@@ -92,11 +101,8 @@ impl Store {
 }
 
 impl Tier {
-    /// Returns the marker that only this node writes. Earlier versions would take it for that of another cluster.
+    /// Returns the marker that only this node writes.
     pub(super) async fn own_marker(&self) -> Result<String, TierError> {
-        if !self.has_recovery() {
-            return Ok(marker_of(&self.cluster()));
-        }
         let state = self.broker.groups.state().clone();
         let identity = run_blocking(move || identity_of(state.data_dir())).await;
         let identity = identity.map_err(std::io::Error::other).flatten();

@@ -68,6 +68,12 @@ pub(super) fn rewrites(objects: &[Object], is_overdue: impl Fn(&Object) -> bool)
     planned
 }
 
+/// Returns one run for each of the `objects` that is due.
+pub(super) fn each_alone(objects: &[Object], is_due: impl Fn(&Object) -> bool) -> Vec<Range<usize>> {
+    let due = (0..objects.len()).filter(|index| is_due(&objects[*index]));
+    due.map(|index| index..index + 1).collect()
+}
+
 /// Returns how many of the first objects are adjacent and fit in one segment. It is at least one.
 fn fitting(objects: &[Object]) -> usize {
     let mut share = objects[0].share();
@@ -149,6 +155,7 @@ mod tests {
             bytes: SEGMENT_BYTES as u64,
             outline_bytes: 1,
             erased,
+            has_whole_tombstones: true,
         };
         let objects = [
             object(1..101, totals(0), 40),
@@ -205,7 +212,7 @@ mod tests {
                 let merged = pb::ObjectTotals {
                     bytes: parts.iter().map(|part| part.totals.bytes).sum(),
                     outline_bytes: parts.iter().map(|part| part.totals.outline_bytes).sum(),
-                    erased: 0,
+                    ..totals
                 };
                 rewritten_bytes += merged.bytes;
                 objects.insert(

@@ -1,6 +1,7 @@
 //! Replaces objects with one that has only their retained messages, and returns offloaded messages to the disks.
 
 use bytes::Bytes;
+use mainstem_protocol::feature::Feature;
 
 use super::inventory::Object;
 use super::{Tier, TierError, shard_record};
@@ -95,6 +96,13 @@ fn last_outlines(
 }
 
 impl Tier {
+    /// Returns whether a shard's tombstones cannot expire while they are padded, and all nodes can replace them.
+    pub(super) fn needs_whole_tombstones(&self, shard: ShardId) -> bool {
+        let view = &self.broker.view;
+        Feature::OffloadedTombstones.is_active(view.feature_level())
+            && view.stream_of(shard).is_some_and(|stream| stream.spec.compact_by_key)
+    }
+
     /// Replaces adjacent objects with one. It leaves out the last ones if their sizes were underestimated.
     pub(super) async fn rewrite(
         &self,
@@ -110,6 +118,11 @@ impl Tier {
         let store = self.frames.store()?;
         let next = NextCommand::after(&self.scan(group, move |state| shard_record(state, shard)).await?);
         let mut builder = SegmentBuilder::new(next.generation);
+        let is_padded = |object: &Object| !object.totals.has_whole_tombstones;
+        let rescans_tombstones = objects.iter().any(is_padded) && self.needs_whole_tombstones(shard);
+        if rescans_tombstones {
+            builder.complete_tombstones();
+        }
         for object in objects {
             let content = store.read(&object_key(shard, &object.name.to_string())).await?;
             let content: Bytes = content.unwrap_or_default();
@@ -137,6 +150,7 @@ impl Tier {
             outlines: segment.outlines,
             losses: next.losses,
             generation: next.generation,
+            rescans_tombstones,
         };
         let is_adopted = self.adopt(group, Op::Rewrite(rewrite)).await?;
         Ok(if is_adopted {
@@ -204,6 +218,7 @@ impl Tier {
             batches,
             losses: next.losses,
             generation: next.generation,
+            rescans_tombstones: self.needs_whole_tombstones(shard),
         };
         self.adopt(group, Op::Recall(recall)).await
     }

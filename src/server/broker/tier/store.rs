@@ -12,6 +12,8 @@ use crate::base::metric_names as names;
 use crate::wire::outline::{TIER_FOLDER, cluster_folder};
 
 pub(super) const CONCURRENT_REQUESTS_MAX: usize = 16;
+/// Maximum number of objects in one listing.
+pub(super) const PAGE_OBJECTS: usize = 1_000;
 const LOCATION_BYTES_MAX: usize = 512;
 
 /// The objects below `tier/CLUSTER_ID` in a location. Writes are atomic, and durable when they return.
@@ -78,7 +80,10 @@ impl Store {
     /// Lists the IDs of the clusters that have a folder in a location, in order.
     pub async fn clusters(location: &str) -> Result<Vec<String>, TierError> {
         let store = Self::open_folder(location, String::new())?;
-        store.finish("list", store.objects.folders(TIER_FOLDER).await)
+        match store.objects.folders(TIER_FOLDER).await {
+            Err(error @ StoreError::WrongRegion) => Err(TierError::Invalid(format!("{}: {error}", store.location))),
+            listed => store.finish("list", listed),
+        }
     }
 
     fn open_folder(location: &str, prefix: String) -> Result<Self, TierError> {
@@ -147,6 +152,23 @@ impl Store {
     /// Lists the first `max` objects below `prefix` whose keys sort after `after`.
     pub async fn list_after(&self, prefix: &str, after: &str, max: usize) -> Result<Vec<Entry>, TierError> {
         self.finish("list", self.objects.list(prefix, after, max).await)
+    }
+
+    /// Converts the next page of objects below `prefix` that has any known key. The result is empty only if none is left.
+    pub async fn next_known<T>(
+        &self,
+        prefix: &str,
+        mut after: String,
+        convert: impl Fn(&str) -> Option<T>,
+    ) -> Result<Vec<T>, TierError> {
+        loop {
+            let entries = self.list_after(prefix, &after, PAGE_OBJECTS).await?;
+            let known = Vec::from_iter(entries.iter().filter_map(|entry| convert(&entry.key)));
+            match entries.get(PAGE_OBJECTS - 1) {
+                Some(last) if known.is_empty() => after.clone_from(&last.key),
+                Some(_) | None => return Ok(known),
+            }
+        }
     }
 
     pub async fn delete_all(&self, keys: &[String]) -> Result<(), TierError> {

@@ -7,7 +7,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, try_join_all};
 
 use super::owners::CLAIMED;
-use super::store::{CONCURRENT_REQUESTS_MAX, Store};
+use super::store::{CONCURRENT_REQUESTS_MAX, PAGE_OBJECTS, Store};
+use super::sweep::segment_of;
 use super::{Tier, TierError};
 use crate::base::blocking::run_blocking;
 use crate::base::boxed;
@@ -18,8 +19,6 @@ use crate::wire::outline::description::{FOLDER, described_shard, description_key
 use crate::wire::outline::{SegmentName, object_key};
 use crate::wire::v1;
 
-/// Maximum number of objects in one listing.
-const PAGE_OBJECTS: usize = 1_000;
 /// A running cluster writes a marker at least every hour.
 const SILENCE_MIN: Duration = Duration::from_hours(3);
 
@@ -123,6 +122,32 @@ impl Tier {
         })
     }
 
+    /// Returns the sequence after the last message that the cluster's tier has of each shard, or 0. Needs no quorum.
+    #[boxed]
+    pub async fn stored_ends(&self, shards: Vec<ShardId>) -> Result<Vec<u64>, TierError> {
+        let store = self.frames.store()?;
+        // An unmounted directory must not look like a tier without objects.
+        store.owners().await?;
+        let mut ends = Vec::new();
+        for shards in shards.chunks(CONCURRENT_REQUESTS_MAX) {
+            let found = Vec::from_iter(shards.iter().map(|shard| self.stored_end(store.clone(), *shard)));
+            ends.extend(try_join_all(found).await?);
+        }
+        Ok(ends)
+    }
+
+    async fn stored_end(&self, store: Arc<Store>, shard: ShardId) -> Result<u64, TierError> {
+        let state = store.read(&state_key(shard)).await?;
+        let stored = StoredShard {
+            description: pb::ShardDescription::default(),
+            state: state.and_then(|state| unseal(&state).ok()).unwrap_or_default(),
+            tasks: self.broker.tasks.clone(),
+            store,
+            shard,
+        };
+        Ok(stored.newest().await?.0)
+    }
+
     /// Lists the next shards after `after`, in the order of their clusters and IDs.
     #[boxed]
     pub async fn list_stored(&self, after: &v1::StoredShardId) -> Result<Vec<v1::StoredShard>, TierError> {
@@ -138,8 +163,10 @@ impl Tier {
             } else {
                 0
             });
-            let entries = store.list_after(FOLDER, &state_key(last), PAGE_OBJECTS).await?;
-            let shards = entries.iter().filter_map(|entry| described_shard(&entry.key));
+            let shards = store
+                .next_known(FOLDER, state_key(last), described_shard)
+                .await?
+                .into_iter();
             let ids = shards.take(CONCURRENT_REQUESTS_MAX).map(|shard| v1::StoredShardId {
                 location: after.location.clone(),
                 cluster_id: cluster_id.clone(),
@@ -164,6 +191,7 @@ impl Tier {
             cluster_name: description.cluster_name,
             stream_id: description.stream_id,
             spec: description.spec,
+            original: description.original,
             index: description.index,
             first_shard_id: description.first_shard_id,
             described_us: description.time_us,
@@ -203,8 +231,8 @@ impl Tier {
             );
         }
         let shard = ShardId::new(id.shard_id);
-        let entries = store.list_after(&shard.get().to_string(), "", PAGE_OBJECTS).await?;
-        let mut keys = Vec::from_iter(entries.into_iter().map(|entry| entry.key));
+        let known = |key: &str| segment_of(key).map(|_| key.to_owned());
+        let mut keys = store.next_known(&shard.get().to_string(), String::new(), known).await?;
         let is_done = keys.is_empty();
         if is_done {
             keys.extend([state_key(shard), description_key(shard)]);

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::health::Activity;
 use super::inventory::{Inventory, Object};
 use super::owners::marker_of;
-use super::plan::{is_adoptable, rewrites};
+use super::plan::{each_alone, is_adoptable, rewrites};
 use super::rewrite::Rewritten;
 use super::store::{CONCURRENT_REQUESTS_MAX, Store};
 use super::{Tier, TierError};
@@ -90,17 +90,37 @@ struct Listing {
     temporary: Vec<(SegmentName, Entry)>,
 }
 
+/// The kind of an object in a shard's folder.
+pub(super) enum Part {
+    Segment,
+    Mark,
+    /// A segment or a mark that was not written completely.
+    Temporary,
+}
+
+/// Returns the segment to which an object belongs, unless another tool has written the object.
+pub(super) fn segment_of(key: &str) -> Option<(SegmentName, Part)> {
+    let file = key.split_once('/')?.1;
+    let written = unfinished_key(file).unwrap_or(file);
+    let segment = written.strip_suffix(MARK_SUFFIX).unwrap_or(written);
+    let part = if written != file {
+        Part::Temporary
+    } else if segment != file {
+        Part::Mark
+    } else {
+        Part::Segment
+    };
+    Some((SegmentName::parse(segment)?, part))
+}
+
 impl Listing {
     fn of(entries: Vec<Entry>) -> Self {
         let mut listing = Self::default();
         for entry in entries {
-            let file = entry.key.split_once('/').unwrap_or_default().1;
-            let written = unfinished_key(file).unwrap_or(file);
-            let segment = written.strip_suffix(MARK_SUFFIX).unwrap_or(written);
-            match SegmentName::parse(segment) {
-                Some(name) if written != file => listing.temporary.push((name, entry)),
-                Some(name) if segment != file => listing.marks.extend([(name.to_string(), entry.modified_ms)]),
-                Some(name) => listing.segments.extend([(name.to_string(), (name, entry))]),
+            match segment_of(&entry.key) {
+                Some((name, Part::Temporary)) => listing.temporary.push((name, entry)),
+                Some((name, Part::Mark)) => listing.marks.extend([(name.to_string(), entry.modified_ms)]),
+                Some((name, Part::Segment)) => listing.segments.extend([(name.to_string(), (name, entry))]),
                 None => {}
             }
         }
@@ -243,7 +263,7 @@ impl Sweep<'_> {
             tier.find_damage(shard, object.first_retained..object.first_retained + 1)
                 .await?;
         }
-        if self.scope != Scope::Shared && tier.has_recovery() {
+        if self.scope != Scope::Shared {
             let stream = tier.broker.view.stream_of(shard);
             let is_mirror = stream.is_some_and(|stream| stream.written_elsewhere().is_some());
             let mut state = pb::SweptState {
@@ -273,9 +293,6 @@ impl Sweep<'_> {
         let is_unused = |name: &SegmentName| !needed.contains(&name.to_string()) && !is_adoptable(name);
         let deleted_bytes = self.remove_unused(shard, &listing, is_unused).await?;
         handle.set_stored_bytes(handle.stored_bytes().saturating_sub(deleted_bytes));
-        if !tier.has_recovery() {
-            return Ok(Swept::Done);
-        }
         // Another copy of the cluster has written it. Each fence advances the generation by one.
         let is_ahead =
             |(name, _): &(SegmentName, Entry)| is_adoptable(name) && name.generation > at.offloaded.generation;
@@ -305,17 +322,17 @@ impl Sweep<'_> {
             let found = listing.segments.get(&object.name.to_string());
             found.is_some_and(|(_, entry)| entry.modified_ms < self.deadline_ms)
         };
-        let planned = match self.scope {
-            Scope::Erase { generation } => {
-                let is_due = |object: &Object| object.name.generation < generation && object.has_deleted();
-                Vec::from_iter(
-                    (0..objects.len())
-                        .filter(|at| is_due(&objects[*at]))
-                        .map(|at| at..at + 1),
-                )
-            }
+        let needs_whole_tombstones = self.tier.needs_whole_tombstones(shard);
+        let hides_tombstones = |object: &Object| needs_whole_tombstones && !object.totals.has_whole_tombstones;
+        let mut planned = match self.scope {
+            Scope::Erase { generation } => each_alone(objects, |object| {
+                object.name.generation < generation && object.has_deleted()
+            }),
             Scope::Shared | Scope::Moving | Scope::Usual => rewrites(objects, is_overdue),
         };
+        if planned.is_empty() {
+            planned = each_alone(objects, hides_tombstones);
+        }
         let started = Instant::now();
         let mut swept = Swept::Done;
         let mut planned = std::collections::VecDeque::from(planned);

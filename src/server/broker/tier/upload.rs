@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use mainstem_protocol::wire::topics::imported_end;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
@@ -99,13 +100,16 @@ impl Due {
         } else {
             0
         };
+        // An import from Kafka restarts the ages of its records, which must not keep a topic's history on the disks.
+        let place = stream.shards.iter().find(|place| place.shard == shard);
+        let imported = Sequence::new(place.map_or(0, |place| imported_end(&stream.spec, place.index)) + 1);
         let older_than = |age_us: Option<u64>| {
             let (Some(age_us), true) = (age_us, next < tail) else {
                 return Ok(next);
             };
             let first = state.first_batch_at_time(shard, TimeUs::new(now_us.saturating_sub(age_us)));
             first
-                .map(|first| first.map_or(tail, |batch| batch.base).clamp(next, tail))
+                .map(|first| first.map_or(tail, |batch| batch.base).max(imported).clamp(next, tail))
                 .map_err(storage)
         };
         let age_us = stream.spec.local_age_us;
@@ -298,7 +302,7 @@ impl Tier {
             outlines: segment.outlines,
             losses: due.losses,
             generation: due.generation,
-            adopts_head: self.has_recovery(),
+            adopts_head: true,
         })
     }
 

@@ -141,7 +141,7 @@ impl Tier {
             }
             part => part?,
         };
-        if request.lists_problems && from == 0 && !part.outlines.is_empty() && self.has_recovery() {
+        if request.lists_problems && from == 0 && !part.outlines.is_empty() {
             let description = self.frames.store()?.read(&description_key(*shard)).await?;
             if description.is_none_or(|text| unseal::<pb::ShardDescription>(&text).is_err()) {
                 let problem = "has no intact description in the tier, which a restore needs; the next sweep writes it";

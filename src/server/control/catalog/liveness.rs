@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use prost::Message;
 
@@ -173,11 +172,6 @@ impl Liveness {
     /// Returns the replicas that have failed and may never run again. A Raft group with too many failed replicas
     /// receives no new shards. Call this only on the catalog leader.
     pub fn failed_replica_ids(&self) -> Vec<u64> {
-        // Report none below feature level 2, because older nodes ignore this list and would place shards differently
-        // from newer nodes.
-        if !Feature::AvoidFailedReplicas.is_active(self.local.view.feature_level()) {
-            return Vec::new();
-        }
         let mut ended: BTreeSet<u64> = self
             .local
             .permanently_failed_replicas()

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use encode::outcome_from_pb;
@@ -19,10 +18,12 @@ pub(super) use liveness::PING_TIMEOUT;
 use removal::RemovalCheck;
 
 use super::local::LocalNode;
+use super::migration::not_migrated;
 use super::view::StreamView;
 use super::{AdminError, Origin, unexpected_response};
 use crate::base::RetryClass;
 use crate::base::boxed;
+use crate::error::{NO_QUORUM_PREFIX, NO_QUORUM_SUFFIX};
 use crate::machine::meta::{bounded_event, check_access_command, protected_namespace};
 use crate::machine::{GroupOutcome, MetaOutcome, MetaRejection};
 use crate::model::access::SYSTEM_NAMESPACE;
@@ -32,7 +33,6 @@ use crate::raft::{Applied, BarrierError, ProposeError};
 use crate::wire::internal as pb;
 use crate::wire::options::STREAM;
 use crate::wire::spec::check_active;
-use crate::wire::{jetstream, raised_limits};
 
 /// Maximum time a catalog request waits for a catalog leader to be elected.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -88,12 +88,9 @@ impl Catalog {
     /// Like [`propose_meta`](Self::propose_meta), and names the caller in the audit log.
     #[boxed]
     pub async fn propose_as(&self, origin: Origin, mut op: pb::meta_command::Op) -> Result<MetaOutcome, AdminError> {
-        if self
-            .check_command(&op)
-            .is_err_and(|refusal| matches!(refusal, MetaRejection::UpgradeNeeded { .. }))
-        {
-            // The version may have been activated since this node last applied an entry.
-            self.barrier().await?;
+        // The leader may be an older binary, which would accept the command. A registration is valid at every version.
+        if self.local.view.awaits_migration() && !matches!(op, pb::meta_command::Op::JoinNode(_)) {
+            return Err(not_migrated());
         }
         self.check_command(&op).map_err(AdminError::Refused)?;
         if let pb::meta_command::Op::RecordAudit(record) = &mut op {
@@ -151,26 +148,14 @@ impl Catalog {
     /// stop at it.
     fn check_command(&self, op: &pb::meta_command::Op) -> Result<(), MetaRejection> {
         let view = &self.local.view;
-        if check_access_command(op)? && !Feature::AccessControl.is_active(view.feature_level()) {
-            return Err(MetaRejection::UpgradeNeeded {
-                needed: Feature::AccessControl.version(),
-                active: view.cluster().map_or(1, |cluster| cluster.cluster_version.max(1)),
-            });
-        }
+        check_access_command(op)?;
         // The settings of a mirror or of a restored stream may come from a newer cluster.
         if let pb::meta_command::Op::CreateStream(pb::CreateStream { spec: Some(spec), .. })
         | pb::meta_command::Op::UpdateStream(pb::UpdateStream { spec: Some(spec), .. }) = op
-            && let Err(error) = raised_limits::check_stream_filters(spec, view.feature_level())
-                .and_then(|()| check_active(STREAM, spec, view.feature_level()))
+            && let Err(error) = check_active(STREAM, spec, view.feature_level())
         {
             return Err(MetaRejection::BadSpec { why: error.to_string() });
         }
-        if let pb::meta_command::Op::CreateStream(pb::CreateStream { spec: Some(spec), .. }) = op
-            && let Err(error) = jetstream::check_version(spec, view.feature_level())
-        {
-            return Err(MetaRejection::BadSpec { why: error.to_string() });
-        }
-        // An older catalog leader would create the stream.
         if let pb::meta_command::Op::CreateStream(pb::CreateStream { spec: Some(spec), .. }) = op
             && spec.namespace == SYSTEM_NAMESPACE
         {
@@ -316,10 +301,13 @@ impl Catalog {
     fn no_quorum_error(&self, error: AdminError) -> AdminError {
         self.lost_quorum().unwrap_or_else(|| {
             if matches!(error, AdminError::NoQuorum(_)) || self.local.peers.is_none() {
-                error
-            } else {
-                AdminError::NoQuorum(error.to_string())
+                return error;
             }
+            // The text of another node's error can already have the same explanation.
+            let text = error.to_string();
+            let cause = text.strip_prefix(NO_QUORUM_PREFIX);
+            let cause = cause.and_then(|cause| cause.strip_suffix(NO_QUORUM_SUFFIX));
+            AdminError::NoQuorum(cause.unwrap_or(&text).to_owned())
         })
     }
 
@@ -345,6 +333,13 @@ impl Catalog {
     }
 
     async fn enrich_and_propose(&self, mut command: pb::MetaCommand) -> Result<(LogIndex, MetaOutcome), AdminError> {
+        if self.local.view.cluster().is_none() && !matches!(command.op, Some(pb::meta_command::Op::InitCluster(_))) {
+            // A new leader must apply its log to learn the cluster version.
+            self.barrier_as_leader().await?;
+        }
+        if self.local.view.awaits_migration() && !matches!(command.op, Some(pb::meta_command::Op::Migrate(_))) {
+            return Err(not_migrated());
+        }
         // Wait until this node's clock has been checked against its peers. A command with a wrong timestamp would
         // expire the catalog's time-limited records at the wrong time.
         if self.local.view.cluster().is_some() {
@@ -358,9 +353,7 @@ impl Catalog {
             Some(_) | None => None,
         };
         command.time_us = self.local.clock.now_us();
-        if Feature::RequestWindow.is_active(feature_level) {
-            command.window_us = self.request_cache_window_us();
-        }
+        command.window_us = self.request_cache_window_us();
         if self.local.peers.is_some() {
             self.add_liveness(&mut command);
             if group.status().is_leader && !group.has_quorum(QUORUM_TIMEOUT) {

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use mainstem_protocol::feature::Feature;
 use tokio::sync::MutexGuard;
 
 use super::Catalog;
@@ -96,7 +95,7 @@ impl<'a> RemovalCheck<'a> {
         // A newly elected leader may not have applied all committed entries yet.
         self.catalog.barrier_as_leader().await?;
         let mut responses = self.ping_for_removal(node).await;
-        let probe = if matches!(op, Op::RemoveNode(_)) && Feature::ActualCatalogVoters.is_active(level) {
+        let probe = if matches!(op, Op::RemoveNode(_)) {
             self.append_probe(meta, level).await?
         } else {
             None
@@ -133,12 +132,7 @@ impl<'a> RemovalCheck<'a> {
                 QuorumImpact::Unsafe(_) => false,
             };
             if may_go {
-                self.add_removal_evidence(
-                    op,
-                    node,
-                    &responses,
-                    (Feature::ActualCatalogVoters.is_active(level)).then(|| voters_to_pb(wanted.epoch, &sets)),
-                );
+                self.add_removal_evidence(op, node, &responses, voters_to_pb(wanted.epoch, &sets));
                 return Ok(Some(guard));
             }
             drop(guard);
@@ -181,16 +175,14 @@ impl<'a> RemovalCheck<'a> {
         Ok(meta.log().last().map(|last| LogIndex::new(last.index)))
     }
 
-    fn add_removal_evidence(&self, op: &mut Op, node: NodeId, responses: &PingResults, voters: Option<pb::MetaVoters>) {
+    fn add_removal_evidence(&self, op: &mut Op, node: NodeId, responses: &PingResults, voters: pb::MetaVoters) {
         if let Op::RemoveNode(remove) = op {
             remove.weak_groups = self.groups_at_risk_without(node, responses);
             remove.unreachable_nodes = self.unresponsive_nodes(responses);
-            remove.meta_voters = voters;
-        } else if let Op::ReplaceMetaReplica(replace) = op
-            && voters.is_some()
-        {
+            remove.meta_voters = Some(voters);
+        } else if let Op::ReplaceMetaReplica(replace) = op {
             replace.unreachable_nodes = self.unresponsive_nodes(responses);
-            replace.meta_voters = voters;
+            replace.meta_voters = Some(voters);
         }
     }
 

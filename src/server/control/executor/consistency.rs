@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use prost::Message;
 
@@ -161,10 +160,7 @@ impl ConsistencyChecker {
     /// shard move is waiting for the comparison.
     pub(super) fn comparison_due(&self, group: &Group, current: &BTreeSet<ReplicaId>) -> Option<bool> {
         let record = self.local.view.group_record(group.id)?;
-        if self.local.peers.is_none()
-            || record.replicas.len() < 2
-            || !Feature::ReplicaComparison.is_active(self.local.view.feature_level())
-        {
+        if self.local.peers.is_none() || record.replicas.len() < 2 {
             return None;
         }
         let urgent = {
@@ -354,9 +350,6 @@ impl ConsistencyChecker {
         group: &Group,
         shard: ShardId,
     ) -> Result<Result<(), MoveBlocker>, ProposeError> {
-        if !Feature::ReplicaComparison.is_active(self.local.view.feature_level()) {
-            return Ok(Ok(()));
-        }
         let Some(record) = self.local.view.group_record(group.id) else {
             return Ok(Ok(()));
         };

@@ -17,7 +17,6 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use mainstem_protocol::feature::Feature;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 
@@ -104,7 +103,7 @@ impl Executor {
             }
             last_round = Instant::now();
             let meta = self.local.groups.get(GroupId::META);
-            let leads = meta.filter(|meta| meta.has_quorum(QUORUM_TIMEOUT));
+            let leads = meta.filter(|meta| meta.has_quorum(QUORUM_TIMEOUT) && !self.local.view.awaits_migration());
             let mut pause = ROUND_INTERVAL;
             match leads {
                 Some(meta) => {
@@ -270,8 +269,7 @@ impl Executor {
         let moves = self.local.view.moves_of(place.group);
         let own = moves.iter().filter(|on| on.shard == place.shard);
         let mut groups = own.flat_map(|on| [on.moving.from_group, on.moving.to_group]);
-        Feature::EndPartlyLostMoves.is_active(self.local.view.feature_level())
-            && groups.any(|group| self.is_lost(GroupId::new(group), &observed.unrecoverable))
+        groups.any(|group| self.is_lost(GroupId::new(group), &observed.unrecoverable))
     }
 
     fn is_on_removed_node(&self, replica: &pb::ReplicaRecord) -> bool {
@@ -285,7 +283,7 @@ impl Executor {
     /// own. Without a removal, the group is kept, because its data may become readable again.
     async fn drop_lost_group(&self, observed: &Observations) {
         let (view, unrecoverable) = (&self.local.view, &observed.unrecoverable);
-        if unrecoverable.is_empty() || !Feature::DropLostGroup.is_active(view.feature_level()) {
+        if unrecoverable.is_empty() {
             return;
         }
         let mut lost = view.group_records();
@@ -335,12 +333,9 @@ impl Executor {
             // Shards of a group that lost its quorum to corrupt data are recorded for later cleanup, because that data
             // may become readable again.
             let is_left = |p: &&ShardPlace| !is_gone(p) || self.has_lost_move(p, observed);
-            let may_leave = Feature::AbandonedShards.is_active(self.local.view.feature_level());
             let gone = || {
                 let mut left = stream.shards.iter().filter(is_left);
-                left.all(|p| {
-                    (may_leave && self.is_lost(p.group, &observed.unrecoverable)) || self.has_lost_move(p, observed)
-                })
+                left.all(|p| self.is_lost(p.group, &observed.unrecoverable) || self.has_lost_move(p, observed))
             };
             if stream.state == v1::StreamState::Creating && all(&observed.existing_shards) {
                 activations.push(self.catalog.activate(stream));

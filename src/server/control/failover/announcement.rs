@@ -4,7 +4,7 @@
 use super::change::{Announcement, Change};
 use super::io::{Action, Context, Operation, Outcome};
 use super::machine::{COMMIT_RETRY_DELAY, Flow, Next};
-use super::{Phase, announced_writer, on_remote_state};
+use super::{Phase, announced_writer, epoch_of, on_remote_state};
 use crate::wire::internal::CopyRole;
 use crate::wire::v1::StreamSpec;
 
@@ -42,6 +42,13 @@ pub(super) fn start(context: &Context<'_>, announced: Box<Announcement>) -> Next
             Next::Finish(Action::ReportUnauthorized { cluster })
         }
         Some(_) => wait(AnnouncementFlow::Finishing, adopt(context, announced, true)),
+        None if has_higher_tokens(context, &announced) => {
+            let from_us = epoch_of(announced.state.epoch).fenced_from_us;
+            wait(
+                AnnouncementFlow::Finishing,
+                Operation::Commit(Change::RaiseTokens { from_us }),
+            )
+        }
         None => {
             // During a promotion, the mirror takes its settings from the writer's response instead.
             let follows = is_mirror && Phase::of(own) == Phase::Steady && own.cluster == cluster;
@@ -64,6 +71,16 @@ pub(super) fn start(context: &Context<'_>, announced: Box<Announcement>) -> Next
     }
 }
 
+/// Returns whether the announcing cluster may have issued higher fencing tokens, and is trusted with this stream.
+fn has_higher_tokens(context: &Context<'_>, announced: &Announcement) -> bool {
+    let (own, theirs) = (context.copy, &announced.state);
+    let is_origin = own.role() == CopyRole::Mirror && own.cluster == announced.cluster;
+    epoch_of(theirs.epoch).fenced_from_us > epoch_of(own.epoch).fenced_from_us
+        && theirs.exists
+        && !own.detached
+        && (is_origin || (context.may_take_over)(&announced.cluster))
+}
+
 /// Commits an announcement that fences this cluster, and retries until the catalog shows the failover.
 pub(super) fn fence(context: &Context<'_>, announced: Box<Announcement>) -> Next {
     if fenced_by(context, &announced).is_none() {
@@ -82,8 +99,7 @@ fn fenced_by(context: &Context<'_>, announced: &Announcement) -> Option<String> 
     (context.may_take_over)(&announced.cluster).then_some(next.cluster)
 }
 
-fn adopt(context: &Context<'_>, mut announcement: Box<Announcement>, is_reachable: bool) -> Operation {
-    announcement.state.mirrors_consumers &= context.mirrors_consumers;
+fn adopt(context: &Context<'_>, announcement: Box<Announcement>, is_reachable: bool) -> Operation {
     let writer = announced_writer(&announcement.cluster, &announcement.state);
     let may_follow = is_reachable && (context.may_take_over)(writer);
     Operation::Commit(Change::Adopt {

@@ -2,7 +2,7 @@
 
 use super::{
     Phase, PromotionDecision, abort_failover, accept_grant, cancel_promotion, grant, on_promotion_request,
-    on_remote_state,
+    on_remote_state, with_tokens_from,
 };
 use crate::wire::internal::{CopyState, StreamCopy, WriterEpoch};
 
@@ -34,10 +34,7 @@ impl Candidate {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Change {
     /// The writer stops accepting publishes.
-    Seal {
-        candidate: Candidate,
-        consumers_follow: bool,
-    },
+    Seal(Candidate),
     /// The sealed writer becomes the candidate's mirror.
     Grant(Candidate),
     /// The sealed writer resumes writing.
@@ -51,21 +48,20 @@ pub enum Change {
         announcement: Box<Announcement>,
         may_follow: bool,
     },
+    /// The bucket's fencing tokens continue at least from this time, as they do in another cluster.
+    RaiseTokens { from_us: u64 },
 }
 
 impl Change {
     /// Returns the state that replaces `own`, or `None` if the change no longer applies.
     pub fn apply(&self, own: &StreamCopy) -> Option<StreamCopy> {
         match self {
-            Self::Seal {
-                candidate,
-                consumers_follow,
-            } => {
+            Self::Seal(candidate) => {
                 let PromotionDecision::Seal(sealed) = candidate.decide(own) else {
                     return None;
                 };
                 Some(StreamCopy {
-                    consumers_follow: *consumers_follow,
+                    consumers_follow: true,
                     ..*sealed
                 })
             }
@@ -80,6 +76,10 @@ impl Change {
                 announcement,
                 may_follow,
             } => on_remote_state(own, &announcement.cluster, &announcement.state, |_| *may_follow),
+            Self::RaiseTokens { from_us } => {
+                let epoch = with_tokens_from(own.epoch, *from_us);
+                (epoch != own.epoch).then(|| StreamCopy { epoch, ..own.clone() })
+            }
             Self::Abort { .. } | Self::Cancel { .. } => None,
         }
     }

@@ -21,8 +21,6 @@ pub struct Context<'a> {
     pub is_rescued: bool,
     /// This node leads the catalog. Only the leader runs promotions and their timeouts.
     pub is_leader: bool,
-    /// This cluster can send and store consumers in feeds.
-    pub mirrors_consumers: bool,
     /// Returns true if a cluster has the `take-over` right.
     pub may_take_over: &'a dyn Fn(&str) -> bool,
 }
@@ -97,8 +95,8 @@ pub enum Operation {
         revision: u64,
         with_consumers: bool,
     },
-    /// Waits until the local shards have the sealed writer's messages and consumers, and yields their `Position`
-    /// without consumer digests.
+    /// Stores the sealed writer's owners and declaration. Then waits until the local shards have its messages and
+    /// consumers, and yields their `Position` without consumer digests.
     CatchUp(Box<SealedEnds>),
     /// Checks that the local consumers retain every message that those in `cluster` need. Yields `Done` or `Refused`.
     CheckRetention {

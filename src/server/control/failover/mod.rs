@@ -19,7 +19,6 @@ mod request;
 pub use self::change::{Announcement, Candidate, Change};
 pub use self::io::{Action, Context, Event, Operation, OperationId, Outcome, Position};
 pub use self::machine::{FAILOVER_TIMEOUT, Machine};
-use mainstem_protocol::feature::Feature;
 
 use crate::machine::meta::accepts_publishes;
 use crate::wire::internal::{CopyRole, CopyState, StreamCopy, WriterEpoch};
@@ -98,20 +97,6 @@ pub fn epoch_of(epoch: Option<WriterEpoch>) -> WriterEpoch {
     epoch.unwrap_or(FIRST_EPOCH)
 }
 
-/// Clears the fields that some nodes cannot store at this feature level.
-pub(crate) fn at_level(mut copy: StreamCopy, level: u32) -> StreamCopy {
-    for epoch in copy.epoch.iter_mut().chain(&mut copy.granted) {
-        if !Feature::FencingEpoch.is_active(level) {
-            epoch.last_forced = 0;
-        }
-        if !Feature::Recovery.is_active(level) {
-            epoch.fenced_from_us = 0;
-            epoch.repeats = 0;
-        }
-    }
-    copy
-}
-
 fn order(epoch: Option<WriterEpoch>) -> (u64, bool, u64) {
     let epoch = epoch_of(epoch);
     (epoch.number, epoch.granted, epoch.mark)
@@ -120,6 +105,17 @@ fn order(epoch: Option<WriterEpoch>) -> (u64, bool, u64) {
 /// Returns true if the writer epoch `one` is later than `other`.
 pub fn is_later(one: Option<WriterEpoch>, other: Option<WriterEpoch>) -> bool {
     order(one) > order(other)
+}
+
+/// Returns `epoch` with fencing tokens that continue at least from `from_us`.
+pub fn with_tokens_from(epoch: Option<WriterEpoch>, from_us: u64) -> Option<WriterEpoch> {
+    if from_us <= epoch_of(epoch).fenced_from_us {
+        return epoch;
+    }
+    Some(WriterEpoch {
+        fenced_from_us: from_us,
+        ..epoch_of(epoch)
+    })
 }
 
 /// Returns this cluster's new failover state for a stream, or `None` if nothing changes. `theirs` is the failover state
@@ -142,10 +138,12 @@ pub fn on_remote_state(
         return None;
     }
     let (writer, phase) = (announced_writer(cluster, theirs), Phase::of(own));
+    // This cluster may have been recovered after the other one's promotion. The new writer then learns of its tokens from it.
+    let epoch = with_tokens_from(theirs.epoch, epoch_of(own.epoch).fenced_from_us);
     let following = |cluster: &str| {
         let next = StreamCopy {
             cluster: cluster.to_owned(),
-            epoch: theirs.epoch,
+            epoch,
             ..own.clone()
         };
         if phase != Phase::Steady && cluster != own.cluster {
@@ -165,10 +163,10 @@ pub fn on_remote_state(
         CopyRole::Writer | CopyRole::HandingOver | CopyRole::Fenced => Some(StreamCopy {
             role: CopyRole::Fenced.into(),
             cluster: writer.to_owned(),
-            epoch: theirs.epoch,
+            epoch,
             hand_over: 0,
-            // Only the new writer itself can tell whether its feeds carry consumers.
-            consumers_follow: theirs.mirrors_consumers && theirs.role() == CopyRole::Writer,
+            // Consumers follow only on the announcement of the new writer itself, whose feeds carry them.
+            consumers_follow: theirs.role() == CopyRole::Writer,
             ..own.clone()
         }),
         // Mirror the writer directly, because the current origin or the link to it may fail permanently.
@@ -284,7 +282,7 @@ pub fn accept_grant(own: &StreamCopy, granted: WriterEpoch) -> Option<StreamCopy
     is_meant.then(|| StreamCopy {
         role: CopyRole::Writer.into(),
         cluster: String::new(),
-        epoch: Some(granted),
+        epoch: with_tokens_from(Some(granted), epoch_of(own.epoch).fenced_from_us),
         hand_over: 0,
         ..own.clone()
     })

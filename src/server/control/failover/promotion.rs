@@ -120,7 +120,7 @@ impl Promotion {
             feature_level: 0,
             mark: self.mark,
             epoch: context.copy.epoch,
-            mirrors_consumers: context.mirrors_consumers,
+            mirrors_consumers: true,
             ends,
             spec: reached.spec,
             consumer_digests: reached.consumer_digests,

@@ -58,10 +58,7 @@ impl InboundRequest {
                 respond(HandOverResult::Refused(why))
             }
             (PromotionDecision::Seal(_), Stage::Probing, Outcome::Done) => {
-                let seal = Change::Seal {
-                    candidate: self.candidate.clone(),
-                    consumers_follow: self.request.mirrors_consumers && context.mirrors_consumers,
-                };
+                let seal = Change::Seal(self.candidate.clone());
                 self.wait(Stage::Sealing, Operation::Commit(seal))
             }
             (PromotionDecision::Sealed, Stage::Received | Stage::Probing | Stage::Sealing, _) => {
@@ -97,8 +94,9 @@ impl InboundRequest {
             spec: Some(context.spec.clone()),
             consumer_digests,
             revision: context.copy_revision,
-            // The driver sets the level.
+            // The driver sets these.
             feature_level: 0,
+            inheritance: None,
         }))
     }
 

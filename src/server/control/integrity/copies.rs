@@ -35,8 +35,6 @@ fn first_pending(verdicts: &Verdicts) -> Option<GroupId> {
 
 impl Integrity {
     /// Returns those of `groups` that no node except `damaged` has verified yet, and starts their verification.
-    ///
-    /// A node of version 0.2.0 or earlier cannot verify a replica. Its replicas are assumed to be readable.
     pub(crate) async fn unverified_elsewhere(&self, damaged: NodeId, mut groups: BTreeSet<u64>) -> BTreeSet<u64> {
         let mut others = self.local.view.nodes();
         others.retain(|node| node.node_id != damaged.get() && node.state() != pb::NodeState::Removed);
@@ -50,12 +48,13 @@ impl Integrity {
                 group_ids: groups.iter().copied().filter(is_there).collect(),
             };
             async move {
-                let reply = self.call(NodeId::new(node.node_id), Op::VerifyCopies(asked.clone()));
-                match reply.await {
-                    Ok(reply) => reply.verified_copies.unwrap_or(asked).group_ids,
-                    Err(super::CallError::Unsupported) => asked.group_ids,
-                    Err(super::CallError::Unresponsive) => Vec::new(),
-                }
+                let reply = self.call(NodeId::new(node.node_id), Op::VerifyCopies(asked));
+                reply
+                    .await
+                    .ok()
+                    .and_then(|reply| reply.verified_copies)
+                    .unwrap_or_default()
+                    .group_ids
             }
         });
         for verified in join_all(calls).await.concat() {

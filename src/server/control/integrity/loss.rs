@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mainstem_protocol::feature::Feature;
 use tokio::time::{Instant, sleep};
 
 use super::{Integrity, Op, batch_id};
@@ -22,8 +21,6 @@ const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The loss of a batch was not accepted.
 #[derive(Debug, thiserror::Error)]
 pub enum LossError {
-    #[error("accepting a loss requires cluster version 4; run `mainstem cluster upgrade`")]
-    OldVersion,
     #[error("there is no shard with the ID {0}")]
     NoShard(u64),
     #[error("nothing was deleted: node {0} is offline or has the alarm `damaged`; start, rebuild or remove it")]
@@ -41,7 +38,7 @@ pub enum LossError {
 impl LossError {
     pub fn reason(&self) -> Reason {
         match self {
-            Self::OldVersion | Self::NoShard(_) | Self::NotLost(_) => reason::BAD_REQUEST,
+            Self::NoShard(_) | Self::NotLost(_) => reason::BAD_REQUEST,
             Self::Unresponsive(_) | Self::Unsettled => reason::NOT_READY,
             Self::Unconfirmed => reason::OUTCOME_UNKNOWN,
         }
@@ -53,9 +50,6 @@ impl Integrity {
     /// replica has such a damaged batch, so the request can be repeated.
     #[boxed]
     pub async fn accept_loss(&self, request: v1::AcceptLossRequest) -> Result<(), LossError> {
-        if !Feature::AcceptLoss.is_active(self.local.view.feature_level()) {
-            return Err(LossError::OldVersion);
-        }
         let batch = batch_id(request.shard_id, request.first_sequence);
         let (started, mut is_ordered) = (Instant::now(), false);
         while started.elapsed() < DELETION_TIMEOUT {
@@ -136,7 +130,7 @@ impl Integrity {
         if order.blocked_index == 0 {
             let _ = group
                 .execute(
-                    Feature::AcceptLoss.version(),
+                    crate::machine::migrate::DROP_LOST_BATCH_LEVEL,
                     pb::group_command::Op::DropLostBatch(lost),
                 )
                 .await;
@@ -151,9 +145,6 @@ impl Integrity {
 
     /// Polls the replicas of a blocked group, and returns whether the local replica could take a step.
     pub(super) async fn resolve(&self, group: &Group, at: &Blocked) -> bool {
-        if !Feature::AcceptLoss.is_active(self.local.view.feature_level()) {
-            return false;
-        }
         let Some(step) = self.next_step(group, at).await else {
             return false;
         };
@@ -174,8 +165,7 @@ impl Integrity {
             let reply = self.call(node, Op::Poll(poll)).await;
             (replica.get(), reply.ok().and_then(|reply| reply.resolution))
         });
-        let allows_absent = Feature::AbsentReplicas.is_active(self.local.view.feature_level());
-        at.next_step(group.replica.get(), &join_all(polls).await, allows_absent)
+        at.next_step(group.replica.get(), &join_all(polls).await)
     }
 
     pub(super) async fn serve_poll(&self, poll: pb::ResolutionPoll) -> Option<pb::ResolutionStatus> {

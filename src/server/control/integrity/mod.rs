@@ -39,8 +39,6 @@ const LISTED_MAX: usize = 1_000;
 enum CallError {
     #[error("the node did not respond")]
     Unresponsive,
-    #[error("the node runs an older version that cannot verify its data")]
-    Unsupported,
 }
 
 /// The scrubber and the repair tasks of a node.
@@ -125,9 +123,7 @@ impl Integrity {
             .call(node, PeerMethod::NodePing, ping.encode_to_vec().into(), CALL_TIMEOUT)
             .await;
         let pong = pong.ok().and_then(|pong| pb::NodePong::decode(pong).ok());
-        pong.ok_or(CallError::Unresponsive)?
-            .integrity
-            .ok_or(CallError::Unsupported)
+        pong.and_then(|pong| pong.integrity).ok_or(CallError::Unresponsive)
     }
 
     /// Responds to a call from this or another node.

@@ -10,11 +10,10 @@ use futures_util::stream::FuturesUnordered;
 use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CALL_TIMEOUT, CallError, Integrity, Op, batch_id};
+use super::{CallError, Integrity, Op, batch_id};
 use crate::base::alarms::AlarmKind;
 use crate::base::metric_names as names;
-use crate::model::{LogIndex, NodeId, ReplicaId};
-use crate::raft::transport::PeerMethod;
+use crate::model::{LogIndex, NodeId};
 use crate::raft::{Blocked, Group};
 use crate::storage::{BatchCopy, BatchId, StateDb, StorageError};
 use crate::wire::internal as pb;
@@ -302,20 +301,7 @@ impl Integrity {
         let (voters, place) = (group.members().voters, self.local.view.group(group.id));
         let replicas = place.map(|place| place.replicas).unwrap_or_default();
         replies.retain(|(node, _)| replicas.iter().any(|(id, host)| host == node && voters.contains(id)));
-        let mut in_sync = BTreeSet::new();
-        if replies
-            .iter()
-            .any(|(_, reply)| matches!(reply, Err(CallError::Unsupported)))
-        {
-            let ids = self.in_sync_replicas(&group).await.unwrap_or_default();
-            in_sync.extend(
-                replicas
-                    .iter()
-                    .filter(|(id, _)| ids.contains(id))
-                    .map(|(_, node)| *node),
-            );
-        }
-        let (running, has_source) = assess_voters(&replies, at.index, &in_sync);
+        let (running, has_source) = assess_voters(&replies, at.index);
         // Blocked replicas are replaced one at a time, because the group needs their votes.
         let is_first = !replies.iter().any(|(node, reply)| {
             *node < self.local.facts.node && reply.as_ref().is_ok_and(|peer| peer.blocked_index > 0)
@@ -332,52 +318,11 @@ impl Integrity {
             tracing::debug!(group = %group.id, %error, "leadership transfer failed");
         }
     }
-
-    /// Asks the group's leader, which may run any version, for the replicas that are responsive and up to date.
-    async fn in_sync_replicas(&self, group: &Group) -> Option<BTreeSet<ReplicaId>> {
-        let (leader, place) = (group.status().leader?, self.local.view.group(group.id)?);
-        let (_, node) = place.replicas.into_iter().find(|(id, _)| *id == leader)?;
-        let Some(peers) = self.local.peers_for(node) else {
-            return Some(group.in_sync_replicas());
-        };
-        let ping = pb::NodePing::default().encode_to_vec();
-        let pong = peers
-            .call(node, PeerMethod::NodePing, ping.into(), CALL_TIMEOUT)
-            .await
-            .ok()?;
-        let groups = pb::NodePong::decode(pong).ok()?.groups;
-        let led = groups.into_iter().find(|led| led.group_id == group.id.get())?;
-        Some(led.current.into_iter().map(ReplicaId::new).collect())
-    }
 }
 
 /// Returns the number of running voters, and whether one of them can send a snapshot that includes the entry at `index`.
-///
-/// A node of an older version does not describe its replica. That replica stops if it cannot apply an entry, so it counts
-/// only if the node is `in_sync` with the leader.
-fn assess_voters(replies: &[Reply], index: u64, in_sync: &BTreeSet<NodeId>) -> (usize, bool) {
-    let (mut running, mut has_source) = (0, false);
-    for (node, reply) in replies {
-        match reply {
-            Ok(peer) => {
-                running += usize::from(peer.applied > 0);
-                has_source |= peer.applied >= index && peer.blocked_index == 0 && peer.damaged.is_none();
-            }
-            Err(CallError::Unsupported) if in_sync.contains(node) => (running, has_source) = (running + 1, true),
-            Err(CallError::Unsupported | CallError::Unresponsive) => {}
-        }
-    }
-    (running, has_source)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn older_node_counts_only_while_its_replica_is_in_sync() {
-        let replies: [Reply; 2] = [1, 2].map(|node| (NodeId::new(node), Err(CallError::Unsupported)));
-        assert_eq!(assess_voters(&replies, 9, &BTreeSet::new()), (0, false));
-        assert_eq!(assess_voters(&replies, 9, &BTreeSet::from([NodeId::new(2)])), (1, true));
-    }
+fn assess_voters(replies: &[Reply], index: u64) -> (usize, bool) {
+    let peers = || replies.iter().filter_map(|(_, reply)| reply.as_ref().ok());
+    let has_source = peers().any(|peer| peer.applied >= index && peer.blocked_index == 0 && peer.damaged.is_none());
+    (peers().filter(|peer| peer.applied > 0).count(), has_source)
 }

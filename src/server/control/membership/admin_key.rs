@@ -1,16 +1,14 @@
 //! Administrator keys that a node reads from its own disk: the key of a new cluster, and a key that replaces lost ones.
 
-use std::fs::File;
-use std::io::{self, Read as _};
+use std::io;
 use std::path::{Path, PathBuf};
+
+use mainstem_protocol::text;
 
 use crate::machine::MetaOutcome;
 use crate::model::access::{ApiKey, KeyError};
 use crate::wire::{internal as pb, v1};
 use crate::{AdminError, Control, Origin};
-
-/// Maximum number of bytes that are read from a key file.
-const FILE_BYTES_MAX: u64 = 4_096;
 
 /// A key file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -23,11 +21,9 @@ pub enum AdminKeyError {
 
 /// Reads the API key in a file.
 pub fn read_admin_key(path: &Path) -> Result<ApiKey, AdminKeyError> {
-    let mut text = String::new();
-    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text));
     let path = path.to_owned();
-    match read {
-        Ok(_) => ApiKey::parse(&text).map_err(|error| AdminKeyError::Invalid { path, error }),
+    match text::read(&path) {
+        Ok(text) => ApiKey::parse(&text).map_err(|error| AdminKeyError::Invalid { path, error }),
         Err(error) => Err(AdminKeyError::Unreadable { path, error }),
     }
 }
@@ -53,5 +49,19 @@ impl Control {
         let access = self.view().access();
         let owner = access.credential(key.id());
         Ok(owner.is_some_and(|(user, _)| user.is_admin() && !user.record.disabled))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn key_file_may_be_utf_16() {
+        let (file, key) = (tempfile::NamedTempFile::new().unwrap(), ApiKey::generate());
+        let text = format!("\u{feff}{}\r\n", key.expose());
+        std::fs::write(&file, Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))).unwrap();
+        assert_eq!(read_admin_key(file.path()).unwrap(), key);
     }
 }

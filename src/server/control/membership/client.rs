@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use futures_util::stream;
 use prost::Message;
 use tokio::sync::mpsc;
@@ -14,10 +15,9 @@ use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
 use super::proof::{self, Role, Transcript};
-use super::server::hex;
 use super::{PROTOCOL_VERSION, STEP_TIMEOUT, WaitReason};
 use crate::base::retry::cause;
-use crate::base::{Backoff, boxed, error_chain};
+use crate::base::{Backoff, boxed, cluster_token, error_chain};
 use crate::mode_limits::{ModeConflict, ModeLimits};
 use crate::model::{NodeId, ReplicaId};
 use crate::raft::transport::Dial;
@@ -81,6 +81,7 @@ pub enum JoinError {
 pub struct Joining {
     /// The join addresses: the `HOST:PORT` of other nodes' peer listeners.
     pub addresses: Vec<String>,
+    /// The contents of the token file.
     pub token: Vec<u8>,
     /// Custom connector, for example for TLS. `None` uses plain TCP.
     pub dial: Option<Arc<dyn Dial>>,
@@ -370,6 +371,7 @@ impl Joining {
             protocol: PROTOCOL_VERSION,
             standing: true,
             wants_token: self.token.is_empty(),
+            decodes_token: true,
         };
         send(&frames, Step::Hello(hello.clone())).await?;
         let outbound = stream::unfold(outbound, |mut outbound: mpsc::Receiver<pb::JoinFrame>| async move {
@@ -400,8 +402,9 @@ impl Joining {
             node: b"",
             accepted: b"",
         };
+        let key = cluster_token::key(&self.token, challenge.decodes_token);
         if challenge.nonce.len() != proof::NONCE_BYTES
-            || !proof::verify(&self.token, Role::Challenge, transcript, &challenge.proof)
+            || !proof::verify(&key, Role::Challenge, transcript, &challenge.proof)
         {
             let text = "the tokens differ: all nodes of a cluster must use the same token; pass the cluster's token \
                 with --token-file";
@@ -466,7 +469,7 @@ impl Joining {
         }
         let node = pb::JoinNode {
             node_id: 0,
-            store_id: hex(&hello.store_id),
+            store_id: HEXLOWER.encode(&hello.store_id),
             ..self.facts.node.clone()
         };
         let node = node.encode_to_vec();
@@ -476,8 +479,9 @@ impl Joining {
             node: &node,
             accepted: b"",
         };
+        let key = cluster_token::key(&self.token, challenge.decodes_token);
         let request = pb::JoinRequest {
-            proof: proof::prove(&self.token, Role::Request, transcript),
+            proof: proof::prove(&key, Role::Request, transcript),
             node: node.clone().into(),
         };
         send(&frames, Step::Request(request)).await?;
@@ -491,7 +495,7 @@ impl Joining {
             accepted: &answer.accepted,
             ..transcript
         };
-        if !proof::verify(&self.token, Role::Answer, transcript, &answer.proof) {
+        if !proof::verify(&key, Role::Answer, transcript, &answer.proof) {
             return Err(transient("its response failed authentication"));
         }
         let accepted = pb::JoinAccepted::decode(answer.accepted.clone())

@@ -58,8 +58,7 @@ fn mac(token: &[u8], role: Role, transcript: Transcript<'_>) -> Option<Hmac<Sha2
     part(&transcript.challenge.nonce);
     part(transcript.node);
     part(transcript.accepted);
-    // The join status is sent only to nodes that support it. Omit an empty status, so that older nodes compute the same
-    // HMAC.
+    // Version 1 of the join protocol omits an empty status, including its length.
     if !transcript.challenge.standing.is_empty() {
         part(&transcript.challenge.standing);
     }

@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 
+use data_encoding::HEXLOWER;
 use futures_util::{Stream, stream};
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -13,6 +14,7 @@ use super::proof::{self, Role, Transcript};
 use super::registrar::Registrar;
 use super::wait_reason::DETAILS_SEPARATOR;
 use super::{PROTOCOL_VERSION, STEP_TIMEOUT};
+use crate::base::cluster_token;
 use crate::machine::MetaRejection;
 use crate::model::NodeId;
 use crate::wire::internal as pb;
@@ -195,16 +197,12 @@ impl Exchange {
                 }
             }
         }
-        let standing = if hello.standing {
-            standing.encode_to_vec()
-        } else {
-            Vec::new()
-        };
         let mut challenge = pb::JoinChallenge {
             cluster_id,
             nonce: proof::nonce(),
             proof: bytes::Bytes::new(),
-            standing: standing.into(),
+            standing: standing.encode_to_vec().into(),
+            decodes_token: true,
         };
         let transcript = Transcript {
             hello: &hello,
@@ -212,7 +210,7 @@ impl Exchange {
             node: b"",
             accepted: b"",
         };
-        challenge.proof = proof::prove(inner.proof_token(&hello), Role::Challenge, transcript);
+        challenge.proof = proof::prove(&inner.proof_key(&hello), Role::Challenge, transcript);
         self.at = ExchangeState::Request(hello, Box::new(challenge.clone()));
         Step::Challenge(challenge)
     }
@@ -252,9 +250,13 @@ impl Inner {
         hello.wants_token && is_generated
     }
 
-    /// Returns the token that the proofs of an exchange use.
-    fn proof_token(&self, hello: &pb::JoinHello) -> &[u8] {
-        if self.gives_token(hello) { &[] } else { &self.token }
+    /// Returns the key that the proofs of an exchange use.
+    fn proof_key(&self, hello: &pb::JoinHello) -> Vec<u8> {
+        if self.gives_token(hello) {
+            Vec::new()
+        } else {
+            cluster_token::key(&self.token, hello.decodes_token)
+        }
     }
 
     async fn request(&self, hello: &pb::JoinHello, challenge: &pb::JoinChallenge, request: &pb::JoinRequest) -> Step {
@@ -264,7 +266,7 @@ impl Inner {
             node: &request.node,
             accepted: b"",
         };
-        if !proof::verify(self.proof_token(hello), Role::Request, transcript, &request.proof) {
+        if !proof::verify(&self.proof_key(hello), Role::Request, transcript, &request.proof) {
             tracing::warn!("rejected a joining node that has a different token");
             return rejection(
                 "the tokens differ: all nodes of a cluster must use the same token; pass the cluster's token with \
@@ -275,7 +277,7 @@ impl Inner {
         let Ok(mut node) = pb::JoinNode::decode(request.node.clone()) else {
             return rejection("cannot decode the joining node's record", false);
         };
-        if node.store_id != hex(&hello.store_id) {
+        if node.store_id != HEXLOWER.encode(&hello.store_id) {
             return rejection("the joining node sent two different store ids", false);
         }
         let control = match &self.side {
@@ -304,7 +306,7 @@ impl Inner {
         match admitted.await {
             Ok(mut accepted) => {
                 if self.gives_token(hello) {
-                    accepted.token = String::from_utf8_lossy(&self.token).into_owned();
+                    accepted.token = String::from_utf8_lossy_owned(cluster_token::key(&self.token, true));
                 }
                 let accepted = accepted.encode_to_vec();
                 let transcript = Transcript {
@@ -312,7 +314,7 @@ impl Inner {
                     ..transcript
                 };
                 Step::Answer(pb::JoinAnswer {
-                    proof: proof::prove(self.proof_token(hello), Role::Answer, transcript),
+                    proof: proof::prove(&self.proof_key(hello), Role::Answer, transcript),
                     accepted: accepted.into(),
                 })
             }
@@ -379,8 +381,4 @@ impl pb::peer_server::Peer for NoPeer {
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         Err(NoPeer::status())
     }
-}
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

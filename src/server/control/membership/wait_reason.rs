@@ -1,11 +1,12 @@
-//! The reason why a node has not joined its cluster yet.
+//! The reason why a starting node is waiting for other nodes.
 
 use tokio::sync::watch;
 
 /// Precedes the part of a rejection that is only logged, because it names streams.
 pub(super) const DETAILS_SEPARATOR: &str = ". Cause: ";
 
-/// Why a node is waiting to join its cluster. Unauthenticated clients can see it. Clones share the value.
+/// Why a node is waiting to join its cluster, or for its migration. Unauthenticated clients can see it. Clones
+/// share the value.
 #[derive(Debug, Clone, Default)]
 pub struct WaitReason(watch::Sender<Option<String>>);
 
@@ -29,6 +30,10 @@ impl WaitReason {
             self.0
                 .send_replace(Some(format!("this node is waiting to join its cluster: {line}")));
         }
+    }
+
+    pub(crate) fn replace(&self, text: String) {
+        self.0.send_replace(Some(text));
     }
 
     /// Replaces an outdated reason once the node is a member.

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use mainstem_protocol::feature::Feature;
 use prost::Message;
 use tokio::time::Instant;
 
@@ -10,7 +9,7 @@ use super::status::node_state;
 use super::{DEFAULT_TIMEOUT, OperationError, Operations};
 use crate::base::RetryClass;
 use crate::base::boxed;
-use crate::machine::{MetaOutcome, MetaRejection};
+use crate::machine::MetaOutcome;
 use crate::model::{GroupId, NodeId, ReplicaId, TimeUs, micros};
 use crate::placement::{Settings, Step, plan};
 use crate::raft::transport::PeerMethod;
@@ -316,15 +315,6 @@ impl Operations {
         update: pb::UpdateSettings,
         origin: Origin,
     ) -> Result<Settings, OperationError> {
-        if update.default_replicas.is_some() {
-            self.control.catalog.barrier().await?;
-            let needed = Feature::DefaultReplicas.version();
-            let active = self.view().cluster().unwrap_or_default().cluster_version.max(1);
-            if active < needed {
-                let rejection = MetaRejection::UpgradeNeeded { needed, active };
-                return Err(outcome_error(MetaOutcome::Rejected(rejection)));
-            }
-        }
         let outcome = self
             .control
             .catalog

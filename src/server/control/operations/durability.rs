@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use mainstem_protocol::feature::Feature;
 use tokio::time::{Instant, timeout_at};
 
 use super::{OperationError, Operations};
@@ -75,8 +74,6 @@ impl Operations {
             }
             obstacles.push(if let Some(why) = theirs.unknown_because() {
                 format!("{cluster}: {why}")
-            } else if !Feature::MirroredDurability.is_active(theirs.report.feature_level) {
-                format!("{cluster} is below cluster version 5")
             } else if !record.allows_takeover_by(cluster) {
                 format!("{cluster} does not have the right `take-over` in this cluster")
             } else if has_mirror || joins_failover || policy.any(selects) {

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use futures_util::future::{join, join_all};
-use mainstem_protocol::feature::Feature;
 
 use super::{OperationError, Operations};
 use crate::base::boxed;
@@ -43,16 +42,6 @@ impl Operations {
         origin: Origin,
     ) -> Result<pb::ClusterRecord, OperationError> {
         self.control.catch_up().await?;
-        if !Feature::RegionPolicies.is_active(self.view().feature_level()) {
-            let what = "region policies need cluster version 3; see `mainstem cluster upgrade`";
-            return Err(AdminError::NotReady(what.into()).into());
-        }
-        if matches!(&change, Change::Protect(request) if request.mirrored.is_some())
-            && !Feature::MirroredDurability.is_active(self.view().feature_level())
-        {
-            let what = "mirrored durability needs cluster version 5; see `mainstem cluster upgrade`";
-            return Err(AdminError::NotReady(what.into()).into());
-        }
         // Validate first, so that an oversized request never reaches the log.
         changed_policy(&self.view().cluster().unwrap_or_default(), &change)?;
         let update = pb::UpdateRegionPolicy { change: Some(change) };
@@ -85,9 +74,6 @@ impl Operations {
             request
                 .streams
                 .retain(|stream| self.view().stream(&stream.namespace, &stream.name).is_some());
-            if !Feature::FailoverRecords.is_active(self.view().feature_level()) {
-                return Ok(());
-            }
         }
         self.control.remotes().update(update, origin).await
     }
@@ -198,7 +184,7 @@ impl Operations {
                 policy: policy.cloned(),
                 enforces_durability: policy.and_then(|policy| failover.protection.enforces(policy)),
                 streams,
-                outdated_clusters: self.outdated_clusters(&record.cluster_name, cluster, &failover.protection.report),
+                outdated_clusters: Vec::new(),
                 listed_us: remote.listed_us,
                 problem: remote.problem.or(failover.protection.problem).unwrap_or_default(),
             }
@@ -207,17 +193,6 @@ impl Operations {
             regions: regions.collect(),
             silent_nodes: replication.silent.clone(),
         })
-    }
-
-    fn outdated_clusters(&self, own: &str, linked: &str, report: &pb::ProtectionReport) -> Vec<String> {
-        let mut outdated = Vec::new();
-        if !Feature::CompleteCopies.is_active(self.view().feature_level()) {
-            outdated.push(own.to_owned());
-        }
-        if report.summary.is_some() && !Feature::CompleteCopies.is_active(report.feature_level) {
-            outdated.push(linked.to_owned());
-        }
-        outdated
     }
 
     /// Lists the streams that `cluster` writes, and the local copies of streams that are shared with it.
@@ -370,7 +345,7 @@ fn describe_mirror(
     let shards: BTreeMap<u32, &v1::MirrorShard> = reported.iter().map(|shard| (shard.index, *shard)).collect();
     stream.completeness = shards.values().map(|shard| shard.completeness).max().unwrap_or(0);
     if shards.len() >= local.shards.len() {
-        let behind = |shard: &&v1::MirrorShard| Some(shard.origin_tail?.saturating_sub(shard.tail));
+        let behind = |shard: &&v1::MirrorShard| shard.behind();
         stream.behind_messages = shards.values().map(behind).sum();
         stream.has_acknowledged = shards.values().all(|shard| shard.has_acknowledged);
         stream.behind_us = shards

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use mainstem_protocol::feature::Feature;
 
 use super::{DEFAULT_TIMEOUT, OperationError, Operations};
 use crate::Origin;
@@ -78,16 +77,6 @@ pub trait Links: Send + Sync + 'static {
     /// Returns the cluster that has become the stream's writer, if this node knows of a failover that is not recorded
     /// in the catalog yet.
     fn taken_over_by(&self, stream: &StreamView) -> Option<String>;
-
-    /// Returns the linked clusters without `feature` that may have a copy of the stream, with its state if that is known.
-    fn older_copies<'a>(
-        &'a self,
-        stream: &'a StreamView,
-        feature: Feature,
-    ) -> BoxFuture<'a, Vec<(String, Option<pb::CopyState>)>>;
-
-    /// Returns whether every cluster with the right to mirror had `feature` at the last contact.
-    fn all_have(&self, feature: Feature) -> bool;
 
     /// Returns how many of a stream's shards its copy in `cluster` has.
     fn shards_in<'a>(&'a self, stream: &'a StreamView, cluster: &'a str) -> BoxFuture<'a, Result<u32, LinkError>>;
@@ -211,19 +200,6 @@ impl Operations {
         self.reporter.links.get().ok_or_else(|| GatewayNotStarted.into())
     }
 
-    /// See [`Links::older_copies`].
-    pub async fn older_copies(&self, stream: &StreamView, feature: Feature) -> Vec<(String, Option<pb::CopyState>)> {
-        match self.reporter.links.get() {
-            Some(links) => links.older_copies(stream, feature).await,
-            None => Vec::new(),
-        }
-    }
-
-    /// See [`Links::all_have`].
-    pub fn all_links_have(&self, feature: Feature) -> bool {
-        self.reporter.links.get().is_none_or(|links| links.all_have(feature))
-    }
-
     /// See [`Links::taken_over_by`].
     pub fn taken_over_by(&self, stream: &StreamView) -> Option<String> {
         self.reporter.links.get()?.taken_over_by(stream)
@@ -266,6 +242,23 @@ impl Operations {
     /// See [`Links::describe`].
     pub async fn describe_in(&self, cluster: &str, namespace: &str, name: &str) -> Result<v1::Stream, LinkError> {
         self.links()?.describe(cluster, namespace, name).await
+    }
+
+    /// Asks a linked cluster which of these streams it mirrors from this cluster. Needs no quorum in this cluster.
+    pub async fn mirrored_in(
+        &self,
+        cluster: &str,
+        streams: &[Arc<StreamView>],
+    ) -> Result<Vec<Arc<StreamView>>, LinkError> {
+        let protection = self.links()?.protection(cluster, true).await;
+        if let Some(problem) = protection.unknown_because() {
+            return Err(problem.into());
+        }
+        Ok(streams
+            .iter()
+            .filter(|stream| protection.has_mirror(stream))
+            .cloned()
+            .collect())
     }
 
     /// See [`Links::may_mirror`].

@@ -1,8 +1,6 @@
 //! Splits a pooled group that is busy, or that leaves nodes unused. A shard that alone keeps its group busy gets a
 //! dedicated group.
 
-use mainstem_protocol::feature::Feature;
-
 use super::{GroupShape, NodeReport, Planner, Step};
 use crate::wire::internal::v1::ChangeReason;
 use crate::wire::v1::Placement;
@@ -13,7 +11,7 @@ const DEDICATED_GROUPS_MAX: usize = 32;
 impl Planner<'_> {
     /// Splits one group at a time, the largest first.
     pub(super) fn plan_pools(&mut self) {
-        if self.has_moves || !Feature::GroupSplits.is_active(self.view.version) {
+        if self.has_moves || !crate::machine::migrate::accepts_splits(self.view.version) {
             return;
         }
         if let Some(step) = self.isolation() {

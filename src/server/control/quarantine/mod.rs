@@ -48,8 +48,6 @@ pub enum QuarantineError {
     UnknownNode(NodeId),
     #[error("node {0} did not respond")]
     Unresponsive(NodeId),
-    #[error("node {0} runs an older version that cannot read quarantined shards")]
-    Unsupported(NodeId),
     #[error("node {node} cannot read its quarantined shards: {detail}")]
     Storage { node: NodeId, detail: String },
 }
@@ -57,7 +55,7 @@ pub enum QuarantineError {
 impl QuarantineError {
     pub fn reason(&self) -> Reason {
         match self {
-            Self::NotFound { .. } | Self::Unsupported(_) => reason::BAD_REQUEST,
+            Self::NotFound { .. } => reason::BAD_REQUEST,
             Self::UnknownNode(_) => reason::NODE_NOT_FOUND,
             Self::Unresponsive(_) => reason::NOT_READY,
             Self::Storage { .. } => reason::STORAGE_FAILED,
@@ -72,8 +70,6 @@ pub(super) struct Survey {
     pub shards: Vec<v1::QuarantinedShard>,
     /// Names of the nodes that did not respond, or could not read their storage.
     pub unresponsive: Vec<String>,
-    /// Names of the nodes whose version cannot list quarantined shards.
-    pub unsupported: Vec<String>,
 }
 
 impl LocalNode {
@@ -126,8 +122,8 @@ impl LocalNode {
                 .call(node, PeerMethod::NodePing, ping.encode_to_vec().into(), timeout)
                 .await;
             let pong = pong.ok().and_then(|pong| pb::NodePong::decode(pong).ok());
-            let pong = pong.ok_or(QuarantineError::Unresponsive(node))?;
-            pong.quarantine.ok_or(QuarantineError::Unsupported(node))?
+            pong.and_then(|pong| pong.quarantine)
+                .ok_or(QuarantineError::Unresponsive(node))?
         } else {
             self.handle_quarantine_call(&call).await
         };
@@ -152,7 +148,6 @@ impl LocalNode {
         for (node, reply) in nodes.into_iter().zip(replies) {
             match reply {
                 Ok(reply) => survey.shards.extend(reply.shards),
-                Err(QuarantineError::Unsupported(_)) => survey.unsupported.push(node.name),
                 Err(_) => survey.unresponsive.push(node.name),
             }
         }
@@ -173,7 +168,7 @@ impl Control {
         survey.shards.truncate(LISTED_MAX);
         v1::ListQuarantinedResponse {
             shards: survey.shards,
-            unresponsive_nodes: [survey.unresponsive, survey.unsupported].concat(),
+            unresponsive_nodes: survey.unresponsive,
             omitted,
         }
     }

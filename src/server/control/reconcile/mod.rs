@@ -121,6 +121,9 @@ async fn round(
     let all = is_due && scan.completed != Some(version);
     checks.lock().await.begin_round(control, all);
     control.ensure_catalog_replica().await;
+    if view.awaits_migration() {
+        return Ok(Progress::Idle);
+    }
     let done = delete_removed_replicas(control).await;
     if control.local.peers.is_some() {
         resolve_sealed_shards(control, (!all).then_some(&*streams)).await;

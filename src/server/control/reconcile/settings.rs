@@ -21,6 +21,7 @@ pub(crate) fn config_of(stream: &StreamView, place: &ShardPlace) -> pb::ShardCon
         publish_revision,
         follows: !accepts_publishes(stream.copy.as_ref()),
         epoch_mark: epoch_mark(stream.copy.as_ref()),
+        epoch_number: epoch.map_or(0, |epoch| epoch.number),
         skipped_min: if skips_sequences { SKIPPED_MIN } else { 0 },
         recovery_mark: place.recovery_mark,
         role_revision: if place.recovery_mark == 0 {

@@ -12,13 +12,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mainstem_protocol::feature::Feature;
 
 use self::choice::Choice;
 use self::plan::{Plan, Surveys};
 use crate::base::boxed;
 use crate::base::reason::{self, Reason};
-use crate::machine::{MetaOutcome, MetaRejection};
+use crate::machine::MetaOutcome;
 use crate::model::NodeId;
 use crate::model::node_name::{self, Known};
 use crate::view::View;
@@ -124,10 +123,6 @@ impl Control {
         origin: Origin,
     ) -> Result<v1::RecoverResponse, RecoveryError> {
         let view = &*self.local.view;
-        if !Feature::Recovery.is_active(view.feature_level()) {
-            let (needed, active) = (Feature::Recovery.version(), view.feature_level());
-            return Err(AdminError::Refused(MetaRejection::UpgradeNeeded { needed, active }).into());
-        }
         let mut nodes = Nodes::resolve(view, &request.lost_nodes)?;
         self.check_lost(&nodes).await?;
         let mut surveys = self.survey(&nodes.survivors, Vec::new()).await?;
@@ -157,6 +152,7 @@ impl Control {
             shards,
             access_mode: view.access().mode().into(),
             is_done: has_quorum && nodes.lost.is_empty() && is_settled,
+            unchecked_copies: Vec::new(),
         };
         if !request.accept_loss {
             return Ok(response);

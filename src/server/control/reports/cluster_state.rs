@@ -7,9 +7,6 @@ use crate::model::{GroupId, NodeId, ReplicaId, micros};
 use crate::wire::internal::{self as pb, ReplicaRole};
 use crate::wire::v1;
 
-/// A replica that lags by at most this many log entries counts as caught up. Used only for leaders of older versions,
-/// which do not report which replicas are caught up.
-const UNREPORTED_LAG_MAX: u64 = 256;
 /// Minimum duration of a snapshot transfer before its rate is reported, in microseconds.
 const RATE_AFTER_US: u64 = 200_000;
 
@@ -325,21 +322,9 @@ fn bytes_left(replica: &v1::ReplicaReport) -> Option<u64> {
     }
 }
 
-/// Returns true if the leader reports the follower as caught up.
-pub(super) fn is_current(leader: &pb::GroupState, follower: &pb::FollowerState) -> bool {
-    let answers = follower
-        .ack_ago_us
-        .is_some_and(|ago| ago <= micros(FOLLOWER_ACK_TIMEOUT));
-    if leader.current.is_empty() {
-        answers && follower.lag <= UNREPORTED_LAG_MAX
-    } else {
-        leader.current.contains(&follower.replica_id)
-    }
-}
-
 /// Returns the state of a follower that is responding to its leader.
 fn follower_state(leader: Option<(NodeId, &pb::GroupState)>, follower: &pb::FollowerState) -> v1::ReplicaState {
-    if leader.is_some_and(|(_, leader)| is_current(leader, follower)) {
+    if leader.is_some_and(|(_, leader)| leader.current.contains(&follower.replica_id)) {
         v1::ReplicaState::Current
     } else {
         v1::ReplicaState::Lagging
@@ -405,6 +390,11 @@ mod tests {
                     lag_us: 1_000 * lag,
                     ..pb::FollowerState::default()
                 })
+                .collect(),
+            current: followers
+                .iter()
+                .filter(|(_, lag, ack)| *lag < 100 && ack.is_some_and(|ago| ago <= micros(FOLLOWER_ACK_TIMEOUT)))
+                .map(|(id, ..)| *id)
                 .collect(),
             ..pb::GroupState::default()
         }

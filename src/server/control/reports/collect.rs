@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 
-use super::cluster_state::is_current;
 use super::{Reporter, wall_us};
 use crate::base::alarms::AlarmKind;
 use crate::model::NodeId;
@@ -210,8 +209,7 @@ impl ReportCollector {
         }
         let picture = super::ClusterState::new(gathered);
         for (group, leader) in picture.leaders() {
-            let followers = leader.followers.iter().filter(|f| is_current(leader, f));
-            let current = followers.map(|f| ReplicaId::new(f.replica_id)).collect();
+            let current = leader.current.iter().copied().map(ReplicaId::new).collect();
             let id = ReplicaId::new(leader.replica_id);
             if group == GroupId::META {
                 reports.meta = MetaReport {

@@ -58,9 +58,10 @@ fn first_unclaimed(shard: &ShardHandle, status: &ConsumerStatus, at: &Positions)
 /// Returns the number of messages that a consumer has not received yet, and whether that number is only an upper bound.
 /// An exact count needs a scan if the consumer has filters, or if the shard has deleted or scheduled messages.
 pub fn backlog(shard: &ShardHandle, status: &ConsumerStatus, at: &Positions) -> (u64, bool) {
-    let unclaimed = at.tail.get().saturating_sub(first_unclaimed(shard, status, at).get());
+    let next = first_unclaimed(shard, status, at).min(at.tail);
+    let unclaimed = at.tail.since(next) - shard.unused_in(next..at.tail);
     let messages = (unclaimed + status.new_messages).min(at.messages);
-    let is_dense = at.messages == at.tail.since(at.floor) && !at.has_schedules;
+    let is_dense = at.messages + shard.unused_in(at.floor..at.tail) == at.tail.since(at.floor) && !at.has_schedules;
     let is_exact = messages == 0 || (is_dense && status.filters().is_empty());
     (messages, !is_exact)
 }

@@ -1,6 +1,6 @@
 //! Decides when a cluster activates a new cluster version. Until then, every node can return to its previous binary.
 //!
-//! An upgrade is in progress while earlier releases may still apply the catalog's log, so none of its state is in the
+//! An upgrade is in progress while the previous binary may still apply the catalog's log, so none of its state is in the
 //! catalog. Each node stores the latest hold or release in a file, and nodes exchange their state directly. Automatic
 //! activation needs a response from every node, so it cannot miss a hold that any node has stored.
 
@@ -272,7 +272,7 @@ impl Upgrades {
         Ok(())
     }
 
-    /// Activates a version with commands that every release can apply. Each command names the start of the node that
+    /// Activates a version with commands that the previous binary can apply. Each command names the start of the node that
     /// responded to the survey, so the catalog rejects the activation if that node has registered again since.
     async fn activate(&self, survey: &Survey, version: u32, one_replica: Vec<String>) -> Result<(), AdminError> {
         for node in survey.registrations() {
@@ -374,7 +374,6 @@ impl Upgrades {
         let call = survey::hold_to_pb(self.latest().await).encode_to_vec();
         let status = match peers.call(node, PeerMethod::Upgrade, call.into(), STATUS_TIMEOUT).await {
             Ok(bytes) => pb::UpgradeStatus::decode(bytes).ok(),
-            Err(error) if error.rejected && error.retry == RetryClass::CannotWork => return Response::EarlierRelease,
             Err(_) => None,
         };
         let Some(status) = status else {
@@ -400,7 +399,7 @@ impl PeerService for UpgradeService {
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, CallFailure>> {
         let upgrades = self.0.clone();
-        // The retry class `CannotWork` is reserved for releases that do not know this method.
+        // The retry class `CannotWork` would make a migration take this node for an older binary.
         let failure = |message: String| CallFailure {
             message,
             retry: RetryClass::DidNotHappen,

@@ -10,8 +10,6 @@ use crate::wire::{internal as pb, v1};
 /// A node's response to a request for its upgrade status.
 pub(super) enum Response {
     Status(Box<pb::UpgradeStatus>),
-    /// The node runs a release that does not know the request.
-    EarlierRelease,
     Missing,
 }
 
@@ -19,7 +17,7 @@ impl Response {
     fn status(&self) -> Option<&pb::UpgradeStatus> {
         match self {
             Response::Status(status) => Some(status),
-            Response::EarlierRelease | Response::Missing => None,
+            Response::Missing => None,
         }
     }
 
@@ -68,19 +66,17 @@ impl Survey {
             .filter(|(_, response)| response.confirmed_version() <= self.active)
             .map(|(node, response)| match response {
                 Response::Missing => format!("{} does not respond", node.name),
-                Response::Status(_) | Response::EarlierRelease => format!("{} runs an older binary", node.name),
+                Response::Status(_) => format!("{} runs an older binary", node.name),
             })
             .collect()
     }
 
-    /// Returns the names of the nodes that have not confirmed a decision. A node of an earlier release cannot store the
-    /// decision but is not listed: it prevents activation anyway, and receives the decision once it is upgraded.
+    /// Returns the names of the nodes that have not confirmed a decision.
     pub fn unconfirmed(&self, decision: UpgradeHold) -> Vec<String> {
         let nodes = self.nodes.iter();
         nodes
             .filter(|(_, response)| match response {
                 Response::Status(status) => hold_of(status) < decision,
-                Response::EarlierRelease => false,
                 Response::Missing => true,
             })
             .map(|(node, _)| node.name.clone())
@@ -170,7 +166,7 @@ mod tests {
 
     #[test]
     fn only_running_processes_confirm_a_version() {
-        let mixed = survey(vec![running(3, 0), Response::EarlierRelease, Response::Missing]);
+        let mixed = survey(vec![running(3, 0), running(2, 0), Response::Missing]);
         assert_eq!(mixed.next_version(), None);
         assert_eq!(mixed.to_proto(false, 100).activates_us, None);
         assert_eq!(mixed.obstacles(), ["n2 runs an older binary", "n3 does not respond"]);

@@ -3,6 +3,8 @@
 //!
 //! A setting without an owner belongs to the cluster, and is never paused. The owner `NAME/` is the linked cluster itself.
 
+use std::collections::BTreeSet;
+
 use mainstem_protocol::feature::Feature;
 
 use super::{StreamView, View};
@@ -74,6 +76,12 @@ fn owner_of<'a>(owners: &'a pb::Owners, source: &v1::StreamSource) -> Option<&'a
     Some(&owner.user)
 }
 
+const REPUBLISH_SETTING: &str = "republish";
+
+fn source_setting(source: &v1::StreamSource) -> String {
+    format!("source {source}")
+}
+
 fn republish_of(spec: &v1::StreamSpec) -> Option<v1::Republish> {
     jetstream::republish(spec).ok().flatten()
 }
@@ -109,12 +117,23 @@ impl View {
         for source in &spec.sources {
             let user = match current {
                 Some(current) if current.spec.sources.contains(source) => current.source_owner(source),
-                Some(_) | None => caller,
+                Some(current) => current.source_owner(source).or(caller),
+                None => caller,
             };
             owners.sources.extend(user.map(|user| pb::SourceOwner {
                 source: Some(source.clone()),
                 user: user.to_owned(),
             }));
+        }
+        if let Some(current) = current {
+            // A source that a restore has disabled keeps its owner until it is added again.
+            let is_disabled =
+                |source: &v1::StreamSource| !current.spec.sources.contains(source) && !spec.sources.contains(source);
+            let all = current.owners.iter().flat_map(|owners| &owners.sources);
+            owners.sources.extend(
+                all.filter(|owner| owner.source.as_ref().is_some_and(is_disabled))
+                    .cloned(),
+            );
         }
         let republisher = match (republish_of(spec), current) {
             (None, _) => None,
@@ -124,6 +143,32 @@ impl View {
         republisher.unwrap_or_default().clone_into(&mut owners.republish);
         let had_owners = current.is_some_and(|current| current.owners.is_some());
         (had_owners || owners != pb::Owners::default()).then_some(owners)
+    }
+
+    /// Returns the owners of a restored stream. Each of the `former` owners keeps its setting, also among the disabled
+    /// `sources`. `actor` owns the others.
+    ///
+    /// An owner who is not a user here may have been removed, or may be restored later. Its setting is paused.
+    pub fn restored_owners(
+        &self,
+        spec: &v1::StreamSpec,
+        sources: &[v1::StreamSource],
+        former: &[v1::StreamOwner],
+        actor: Option<&pb::Actor>,
+    ) -> Option<pb::Owners> {
+        let former = |setting: &str| Some(former.iter().find(|owner| owner.setting == setting)?.user.clone());
+        let mut owners = self.owners_after(None, spec, actor).unwrap_or_default();
+        for source in sources {
+            if let Some(user) = former(&source_setting(source)) {
+                let source = Some(source.clone());
+                owners.sources.retain(|owner| owner.source != source);
+                owners.sources.push(pb::SourceOwner { source, user });
+            }
+        }
+        if let Some(user) = former(REPUBLISH_SETTING) {
+            owners.republish = user;
+        }
+        (owners != pb::Owners::default()).then_some(owners)
     }
 
     /// Fails if the owner of a source may no longer read it.
@@ -180,8 +225,13 @@ impl View {
             self.access(),
             Resource::Stream(&stream.spec.namespace, &stream.spec.name),
         );
-        access.mode() != AccessMode::Closed
-            || is_granted(&access, &owner.user, Action::Publish, resource, &owner.target)
+        let is_own = |cluster: &str| self.cluster().is_some_and(|own| own.cluster_name == cluster);
+        // A mirrored or restored schedule has the name from its header.
+        let user = match split_user_name(&owner.user) {
+            (Some(cluster), name) if is_own(cluster) => name.trim_end_matches('/'),
+            _ => &owner.user,
+        };
+        access.mode() != AccessMode::Closed || is_granted(&access, user, Action::Publish, resource, &owner.target)
     }
 
     /// Describes the settings of a stream that have an owner.
@@ -189,40 +239,76 @@ impl View {
         let sources = stream.spec.sources.iter().filter_map(|source| {
             Some(v1::StreamOwner {
                 user: stream.source_owner(source)?.to_owned(),
-                setting: format!("source {source}"),
+                setting: source_setting(source),
                 paused: self.check_source_owner(stream, source).is_err(),
             })
         });
         let republish = stream.republish_owner().map(|user| v1::StreamOwner {
             user: user.to_owned(),
-            setting: "republish".to_owned(),
+            setting: REPUBLISH_SETTING.to_owned(),
             paused: self.check_republish_owner(stream).is_err(),
         });
         sources.chain(republish).collect()
     }
 
+    /// Describes the state that a restored stream takes over besides its settings. See `BeginRestoreRequest.original`.
+    pub fn describe_original(&self, stream: &StreamView) -> v1::Stream {
+        let destinations = |is_awaited: bool| {
+            let holds = stream.holds.iter().filter(|hold| hold.is_awaited() == is_awaited);
+            Vec::from_iter(BTreeSet::from_iter(holds.map(|hold| hold.destination.clone())))
+        };
+        v1::Stream {
+            owners: self.describe_owners(stream),
+            copied_by: destinations(false),
+            awaited_copies: destinations(true),
+            declared_settings: stream.declaration.clone().unwrap_or_default().options,
+            ..v1::Stream::default()
+        }
+    }
+
+    /// Returns the name of a user in other clusters.
+    fn qualified(&self, user: &str) -> String {
+        match self.cluster() {
+            Some(own) if !user.is_empty() && !user.contains('/') => format!("{}/{user}", own.cluster_name),
+            Some(_) | None => user.to_owned(),
+        }
+    }
+
+    /// Returns the owner that the header of a schedule names. That of an operator ends with a slash, so that other clusters, where
+    /// the operator has no rights, take it for this cluster.
+    pub fn schedule_owner(&self, user: &str) -> String {
+        let suffix = if is_operator(&self.access(), user) { "/" } else { "" };
+        self.qualified(user) + suffix
+    }
+
     /// Returns a stream's owners as other clusters name them. The cluster itself stands in for its operators, who are not
-    /// operators elsewhere.
+    /// operators elsewhere, unless their setting is paused.
     pub fn owners_for_mirrors(&self, stream: &StreamView) -> Option<pb::Owners> {
         let mut owners = stream.owners.as_deref()?.clone();
         let (access, own) = (self.access(), self.cluster()?.cluster_name);
-        let users = owners.sources.iter_mut().map(|owner| &mut owner.user);
-        for user in users.chain([&mut owners.republish]) {
-            if user.is_empty() || user.contains('/') {
-                continue;
-            }
-            let name = if is_operator(&access, user) { "" } else { user.as_str() };
-            *user = format!("{own}/{name}");
+        let rename = |user: &mut String, is_running: bool| {
+            *user = if is_running && !user.contains('/') && is_operator(&access, user) {
+                format!("{own}/")
+            } else {
+                self.qualified(user)
+            };
+        };
+        for owner in &mut owners.sources {
+            let is_running = self.check_source_owner(stream, owner.source.as_ref()?).is_ok();
+            rename(&mut owner.user, is_running);
         }
+        rename(&mut owners.republish, self.check_republish_owner(stream).is_ok());
         Some(owners)
+    }
+
+    /// Returns whether a stream is a mirror of `cluster`, and can store its owners and its declaration.
+    pub fn inherits_state(&self, mirror: &StreamView, cluster: &str) -> bool {
+        let is_origin = |copy: &pb::StreamCopy| copy.role() == pb::CopyRole::Mirror && copy.cluster == cluster;
+        mirror.copy.as_ref().is_some_and(is_origin) && Feature::Owners.is_active(self.feature_level())
     }
 
     /// Returns the owners that a mirror must store when `cluster` has the owners `theirs`, or `None` if nothing changes.
     pub fn inherited_owners(&self, mirror: &StreamView, cluster: &str, theirs: &pb::Owners) -> Option<pb::Owners> {
-        let is_origin = |copy: &pb::StreamCopy| copy.role() == pb::CopyRole::Mirror && copy.cluster == cluster;
-        if !mirror.copy.as_ref().is_some_and(is_origin) || !Feature::Owners.is_active(self.feature_level()) {
-            return None;
-        }
         let own = self.cluster()?.cluster_name;
         let localize =
             |user: &str, current: Option<&str>| match user.strip_prefix(&own).and_then(|rest| rest.strip_prefix('/')) {

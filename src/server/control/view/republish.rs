@@ -3,17 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use mainstem_protocol::feature::Feature;
-
 use super::{Inner, StreamView, View};
 use crate::model::ShardId;
 
 impl View {
     pub(super) fn update_has_republishing(&self, inner: &Inner) {
-        // Below cluster version 4, the catalog can contain settings whose author's rights were never checked.
-        let version = inner.cluster.as_ref().map_or(0, |cluster| cluster.cluster_version);
-        let has_republishing = Feature::Republish.is_active(version) && !inner.republishing.is_empty();
-        self.has_republishing.store(has_republishing, Ordering::Release);
+        self.has_republishing
+            .store(!inner.republishing.is_empty(), Ordering::Release);
     }
 
     /// Returns the shard's stream if it may republish its messages. This runs for every log entry with messages, so it

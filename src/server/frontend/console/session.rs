@@ -26,7 +26,7 @@ pub(super) struct SessionCookie {
 impl SessionCookie {
     pub fn new(cluster_id: &str, has_tls: bool) -> Self {
         let digest = Sha256::digest(cluster_id);
-        let suffix: String = digest.iter().take(6).map(|byte| format!("{byte:02x}")).collect();
+        let suffix = data_encoding::HEXLOWER.encode(&digest[..6]);
         // The prefix keeps other hosts of the same domain from setting the cookie.
         let prefix = if has_tls { "__Host-" } else { "" };
         Self {

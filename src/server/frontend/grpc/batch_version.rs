@@ -10,13 +10,11 @@ use crate::wire::{BATCH_VERSION_HEADER, CODECS_HEADER, v1};
 
 /// Returns the codecs that the client can decompress.
 pub(super) fn codecs_of<T>(request: &Request<T>) -> Codecs {
-    let header = |name: &str| request.metadata().get(name).and_then(|value| value.to_str().ok());
-    match header(CODECS_HEADER) {
-        Some(list) => Codecs::parse(list),
-        // Rust clients up to 0.3.0 have both codecs, but do not send the header.
-        None if header("user-agent").is_some_and(|agent| agent.contains("mainstem-rust/")) => Codecs::ALL,
-        None => Codecs::default(),
-    }
+    let list = request
+        .metadata()
+        .get(CODECS_HEADER)
+        .and_then(|value| value.to_str().ok());
+    list.map(Codecs::parse).unwrap_or_default()
 }
 
 /// A response of a session that delivers batches.

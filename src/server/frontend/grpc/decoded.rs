@@ -52,7 +52,7 @@ impl DecodedService for Grpc {
 
 /// Serves `Tail`. The request's extensions must contain the caller's `RequestContext`.
 pub(crate) async fn tail(
-    service: &Service,
+    service: &Arc<Service>,
     request: Request<v1::TailRequest>,
 ) -> Result<Frames<v1::TailResponse>, Status> {
     let tail = request.get_ref();
@@ -62,8 +62,9 @@ pub(crate) async fn tail(
         let response = client(&forward).tail(forward.request(request)?).await;
         return forward.responses(response);
     }
+    let follows_writer = regions::follows_writer(&request, target);
     let responses = service.read.tail(context_of(&request)?, request.into_inner())?;
-    Ok(responses.map_err(Status::from).boxed())
+    Ok(regions::local_responses(service, follows_writer, responses))
 }
 
 async fn consume(
@@ -80,11 +81,12 @@ async fn consume(
     };
     let target = regions::named(&open.namespace, &open.stream, Usage::Consumer(&open.consumer));
     let forward = Forward::of(&service, &request, target).await?;
+    let follows_writer = regions::follows_writer(&request, target);
     let frame = Some(Frame::Open(open));
     let input = stream::iter([Ok(v1::ConsumeSessionRequest { frame })]).chain(input);
     let Some(forward) = forward else {
         let responses = service.delivery.decoded_session(context_of(&request)?, input)?;
-        return Ok(responses.map_err(Status::from).boxed());
+        return Ok(regions::local_responses(&service, follows_writer, responses));
     };
     // A malformed frame is forwarded as an empty frame, which the other cluster rejects.
     let request = forward.request(request.map(|()| input.map(Result::unwrap_or_default)))?;

@@ -1,6 +1,7 @@
 //! The key-value service.
 
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use std::sync::Arc;
+
 use mainstem_protocol::kv::BucketName;
 use tonic::{Request, Response, Status};
 
@@ -22,8 +23,9 @@ grpc!(KeyValueService {
     #[routed] kv.release_lock: ReleaseLockRequest -> ReleaseLockResponse;
 }
     async fn get(&self, request: Request<v1::GetKeyRequest>) -> Result<Response<v1::GetKeyResponse>, Status> {
-        routed!(self.0, request);
-        let (response, generation, memory) = self.0.kv.get(&context_of(&request)?, request.into_inner()).await?;
+        let follows_writer = routed!(self.0, request);
+        let adapt = |error| regions::retryable_if_moved(&self.0, follows_writer, error);
+        let (response, generation, memory) = self.0.kv.get(&context_of(&request)?, request.into_inner()).await.map_err(adapt)?;
         Ok(with_generation(response_with_permit(response, Some(memory)), generation))
     }
 
@@ -66,7 +68,7 @@ fn with_generation<T>(mut response: Response<T>, generation: BucketGeneration) -
 
 /// Serves `Watch`. The request's extensions must contain the caller's `RequestContext`.
 pub(crate) async fn watch(
-    service: &Service,
+    service: &Arc<Service>,
     request: Request<v1::WatchKeysRequest>,
 ) -> Result<Frames<v1::WatchKeysResponse>, Status> {
     let stream = BucketName::new(&request.get_ref().bucket).stream();
@@ -78,6 +80,7 @@ pub(crate) async fn watch(
         let response = client.watch(forward.request(request)?).await;
         return forward.responses(response);
     }
+    let follows_writer = regions::follows_writer(&request, target);
     let responses = service.kv.watch(context_of(&request)?, request.into_inner())?;
-    Ok(responses.map_err(Status::from).boxed())
+    Ok(regions::local_responses(service, follows_writer, responses))
 }

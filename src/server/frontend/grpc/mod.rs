@@ -158,8 +158,7 @@ macro_rules! adopted {
 /// Implements the stream service. Each method names the field of its response that contains streams.
 ///
 /// In responses to clients, an unset `duplicate_ids_max` is replaced by its default, like every other setting. A linked
-/// cluster receives the spec as it is stored, because a cluster that runs an earlier version would reject the filled-in
-/// value when it creates a mirror.
+/// cluster receives the spec as it is stored, so that its mirror stores the same spec.
 macro_rules! stream_service {
     ($($(#[$route:ident])? $call:ident: $request:ident -> $response:ident.$streams:ident $(, $details:ident)?;)*) => {
         impl StreamService for Grpc {
@@ -210,7 +209,6 @@ grpc!(ClusterService {
     cluster.drain_node: DrainNodeRequest -> DrainNodeResponse;
     cluster.undrain_node: UndrainNodeRequest -> UndrainNodeResponse;
     cluster.remove_node: RemoveNodeRequest -> RemoveNodeResponse;
-    cluster.update_settings: UpdateSettingsRequest -> UpdateSettingsResponse;
     cluster.plan: PlanRequest -> PlanResponse;
     clients.list_clients: ListClientsRequest -> ListClientsResponse;
     clients.disconnect_client: DisconnectClientRequest -> DisconnectClientResponse;
@@ -376,20 +374,23 @@ grpc!(ReadService {
     #[routed] read.list_subjects: ListSubjectsRequest -> ListSubjectsResponse;
 }
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        routed!(self.0, request);
-        let (response, memory) = self.0.read.get(&context_of(&request)?, request.into_inner()).await?;
+        let follows_writer = routed!(self.0, request);
+        let adapt = |error| regions::retryable_if_moved(&self.0, follows_writer, error);
+        let (response, memory) = self.0.read.get(&context_of(&request)?, request.into_inner()).await.map_err(adapt)?;
         Ok(response_with_permit(response, Some(memory)))
     }
 
     async fn get_many(&self, request: Request<v1::GetManyRequest>) -> Result<Response<v1::GetManyResponse>, Status> {
-        routed!(self.0, request);
-        let (response, memory) = self.0.read.get_many(&context_of(&request)?, request.into_inner()).await?;
+        let follows_writer = routed!(self.0, request);
+        let adapt = |error| regions::retryable_if_moved(&self.0, follows_writer, error);
+        let (response, memory) = self.0.read.get_many(&context_of(&request)?, request.into_inner()).await.map_err(adapt)?;
         Ok(response_with_permit(response, Some(memory)))
     }
 
     async fn fetch(&self, request: Request<v1::FetchRequest>) -> Result<Response<v1::FetchResponse>, Status> {
-        routed!(self.0, request);
-        let (response, memory) = self.0.read.fetch(&context_of(&request)?, request.into_inner()).await?;
+        let follows_writer = routed!(self.0, request);
+        let adapt = |error| regions::retryable_if_moved(&self.0, follows_writer, error);
+        let (response, memory) = self.0.read.fetch(&context_of(&request)?, request.into_inner()).await.map_err(adapt)?;
         Ok(response_with_permit(response, memory))
     }
 
@@ -410,8 +411,9 @@ grpc!(DeliveryService {
     #[routed] delivery.settle: SettleRequest -> SettleResponse;
 }
     async fn pull(&self, request: Request<v1::PullRequest>) -> Result<Response<v1::PullResponse>, Status> {
-        routed!(self.0, request);
-        let (response, memory) = self.0.delivery.pull(&context_of(&request)?, request.into_inner()).await?;
+        let follows_writer = routed!(self.0, request);
+        let adapt = |error| regions::retryable_if_moved(&self.0, follows_writer, error);
+        let (response, memory) = self.0.delivery.pull(&context_of(&request)?, request.into_inner()).await.map_err(adapt)?;
         Ok(response_with_permit(response, memory))
     }
 );

@@ -4,10 +4,11 @@
 //! to resume after a failover.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
+use futures_util::{Stream, TryStreamExt as _};
 use mainstem_protocol::kv::BucketName;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::service::Routes;
@@ -152,6 +153,23 @@ pub(super) enum Routed<T> {
     },
 }
 
+/// Returns whether a retry of the request would be routed to the stream's new writer after a failover.
+pub(super) fn follows_writer<T>(request: &Request<T>, target: Option<RouteTarget<'_>>) -> bool {
+    target.is_some_and(|target| target.usage != Usage::AnyCopy)
+        && request.extensions().get::<LinkedClusters>().is_some()
+        && selected_cluster(request.metadata()).is_none()
+}
+
+/// Applies [`retryable_if_moved`] to the responses of a session that this cluster serves.
+pub(super) fn local_responses<T>(
+    service: &Arc<Service>,
+    follows_writer: bool,
+    responses: impl Stream<Item = Result<T, ServiceError>> + Send + 'static,
+) -> Frames<T> {
+    let service = service.clone();
+    Box::pin(responses.map_err(move |error| retryable_if_moved(&service, follows_writer, error)))
+}
+
 /// Sends the request to another region, if that region serves it.
 pub(super) async fn forward<Q: Routable>(
     service: &Service,
@@ -160,9 +178,7 @@ pub(super) async fn forward<Q: Routable>(
     let mut names = DerivedNames::default();
     let target = request.get_ref().target(&mut names);
     let Some(forward) = Forward::of(service, request, target).await? else {
-        let follows_writer = target.is_some_and(|target| target.usage == Usage::Write)
-            && request.extensions().get::<LinkedClusters>().is_some()
-            && selected_cluster(request.metadata()).is_none();
+        let follows_writer = follows_writer(request, target);
         return Ok(Routed::Local { follows_writer });
     };
     let copy = Request::from_parts(

@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
-use crate::base::metric_names::PREFIX;
-
 /// Interval at which [`Recorder::run_upkeep`] should be called.
 pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -59,43 +57,13 @@ impl Recorder {
         Self { handle: handle.clone() }
     }
 
-    /// Renders the metrics in the Prometheus text format. Each metric appears twice: with the `mainstem_` prefix, and
-    /// under its legacy name without the prefix.
+    /// Renders the metrics in the Prometheus text format.
     pub fn render(&self) -> String {
-        under_both_names(&self.handle.render())
+        self.handle.render()
     }
 
     /// Aggregates histogram samples, so that memory stays bounded without scrapes.
     pub fn run_upkeep(&self) {
         self.handle.run_upkeep();
-    }
-}
-
-/// Returns the Prometheus text `legacy` twice: first with `mainstem_` added to every metric name, and then unchanged.
-/// Metrics are registered under their legacy names, which have no prefix.
-fn under_both_names(legacy: &str) -> String {
-    let mut text = String::with_capacity(2 * legacy.len() + PREFIX.len() * legacy.lines().count());
-    for line in legacy.lines() {
-        let about = ["# HELP ", "# TYPE "].into_iter().find(|about| line.starts_with(about));
-        let about = about.unwrap_or_default();
-        text += about;
-        if !line.is_empty() {
-            text += PREFIX;
-        }
-        text += &line[about.len()..];
-        text.push('\n');
-    }
-    text + legacy
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn metrics_have_prefixed_and_legacy_names() {
-        let former = "# HELP a_total Things.\n# TYPE a_total counter\na_total{b=\"c\"} 7\n\n";
-        let new = "# HELP mainstem_a_total Things.\n# TYPE mainstem_a_total counter\nmainstem_a_total{b=\"c\"} 7\n\n";
-        assert_eq!(under_both_names(former), format!("{new}{former}"));
     }
 }

@@ -4,7 +4,7 @@
 
 use std::fmt::Write as _;
 
-use crate::base::metric_names::{self as names, PER_STREAM, PREFIX};
+use crate::base::metric_names::{self as names, PER_STREAM};
 use crate::service::{ConsumerSample, StreamSample, StreamsSample};
 
 /// Returns a stream's value of a metric, or `None` if the stream has no such series on this node.
@@ -47,7 +47,7 @@ pub(super) fn render(sample: &StreamsSample) -> String {
     let mut page = String::new();
     for metric in PER_STREAM {
         let (name, kind) = (metric.name, metric.kind.as_str());
-        page += &format!("# HELP {PREFIX}{name} {}\n# TYPE {PREFIX}{name} {kind}\n", metric.help);
+        page += &format!("# HELP {name} {}\n# TYPE {name} {kind}\n", metric.help);
         // A metric uses as many of the values as it has labels.
         let mut write = |values: &[&str], value: f64| write_series(&mut page, name, metric.labels, values, value);
         match name {
@@ -72,7 +72,7 @@ pub(super) fn render(sample: &StreamsSample) -> String {
 }
 
 fn write_series(page: &mut String, name: &str, labels: &[&str], values: &[&str], value: f64) {
-    page.extend([PREFIX, name]);
+    page.push_str(name);
     for (index, (label, text)) in labels.iter().zip(values).enumerate() {
         page.extend([if index == 0 { "{" } else { "," }, label, "=\""]);
         for character in text.chars() {
@@ -100,6 +100,6 @@ mod tests {
         let mut page = String::new();
         write_series(&mut page, "a", &["b", "c"], &["x\"} 1\ny", "\\", "unused"], 7.0);
         write_series(&mut page, "d", &[], &[], 0.5);
-        assert_eq!(page, "mainstem_a{b=\"x\\\"} 1\\ny\",c=\"\\\\\"} 7\nmainstem_d 0.5\n");
+        assert_eq!(page, "a{b=\"x\\\"} 1\\ny\",c=\"\\\\\"} 7\nd 0.5\n");
     }
 }

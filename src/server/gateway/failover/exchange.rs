@@ -6,14 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use mainstem_protocol::feature::Feature;
 use tokio_util::sync::CancellationToken;
 
 use crate::Gateway;
-use crate::control::Origin;
 use crate::control::failover::{self, Announcement, Event};
 use crate::control::view::StreamView;
-use crate::feed::mirrors_consumers;
 use crate::in_flight::InFlightCalls;
 use crate::model::StreamId;
 use crate::wire::{internal as pb, v1};
@@ -22,8 +19,6 @@ use crate::wire::{internal as pb, v1};
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a response from another cluster.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a response from another cluster while a client is waiting.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the read barrier that precedes sending stream settings.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time spent processing the stream roles that another cluster has announced, before responding to that
@@ -35,16 +30,6 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_CONCURRENT_APPLIES: usize = 16;
 /// Maximum number of streams whose role and writer epoch are announced in one request.
 const COPIES_MAX: usize = 1_000;
-
-/// Omits mirrored durability for a mirror that would reject it together with all other changes of the settings.
-fn spec_for(spec: &v1::StreamSpec, their_level: u32) -> v1::StreamSpec {
-    let mut spec = spec.clone();
-    if spec.is_mirrored() && !Feature::MirroredDurability.is_active(their_level) {
-        spec.set_durability(v1::Durability::QuorumSynced);
-        spec.standby.clear();
-    }
-    spec
-}
 
 impl Gateway {
     /// Returns the active streams that are mirrors or have been part of a region failover. Returns nothing if this node
@@ -61,10 +46,12 @@ impl Gateway {
 
     /// Returns the failover state that this cluster announces for a stream.
     fn announced_state(&self, stream: &StreamView) -> pb::CopyState {
+        let state = failover::copy_state(&stream.id.to_string(), stream.copy.as_ref());
         pb::CopyState {
-            mirrors_consumers: mirrors_consumers(&self.local.broker),
+            mirrors_consumers: true,
             feature_level: self.local.broker.view().feature_level(),
-            ..failover::copy_state(&stream.id.to_string(), stream.copy.as_ref())
+            epoch: failover::with_tokens_from(state.epoch, stream.fenced_from_us),
+            ..state
         }
     }
 
@@ -125,48 +112,6 @@ impl Gateway {
             .await;
     }
 
-    /// Returns whether a cluster with the right to mirror may not support a feature. A cluster that has not responded since this
-    /// node started counts as one of version 4.
-    pub(crate) fn may_lack(&self, cluster: &str, feature: Feature) -> bool {
-        let level = self.links.get(cluster).and_then(|link| *link.feature_level.lock());
-        let level = level.unwrap_or(Feature::OlderMirrorCheck.version());
-        !feature.is_active(level) && self.access.allows(cluster, v1::RemoteRight::Mirror)
-    }
-
-    /// Returns the linked clusters without `feature` that have a copy of the stream, with its state. The state is `None`
-    /// for a cluster that has the right to mirror, but does not respond or rejects the query.
-    pub(crate) async fn query_older_copies(
-        &self,
-        stream: &StreamView,
-        feature: Feature,
-    ) -> Vec<(String, Option<pb::CopyState>)> {
-        let own = &self.announced_state(stream);
-        if !own.exists {
-            return Vec::new();
-        }
-        let query = |cluster: String| async move {
-            let copy = self.query_copy(&cluster, own).await;
-            let is_older = match &copy {
-                Some(copy) => copy.exists && !feature.is_active(copy.feature_level),
-                None => self.may_lack(&cluster, feature),
-            };
-            is_older.then_some((cluster, copy))
-        };
-        let queries: Vec<_> = self.links.names().into_iter().map(query).collect();
-        let copies = futures_util::future::join_all(queries).await;
-        copies.into_iter().flatten().collect()
-    }
-
-    async fn query_copy(&self, cluster: &str, own: &pb::CopyState) -> Option<pb::CopyState> {
-        let mut client = self.links.client(cluster).ok()?;
-        let request = self.local.as_cluster(pb::CompareCopiesRequest {
-            copies: vec![own.clone()],
-            ..pb::CompareCopiesRequest::default()
-        });
-        let response = tokio::time::timeout(QUERY_TIMEOUT, client.compare_copies(request)).await;
-        response.ok()?.ok()?.into_inner().copies.into_iter().next()
-    }
-
     async fn exchange_states(&self, cluster: &str, copies: &[Arc<StreamView>]) {
         let own: Vec<_> = copies
             .iter()
@@ -217,31 +162,9 @@ impl Gateway {
                 state: theirs.clone(),
             }));
             self.handle(stream, announced).await;
-            if let Some(owners) = &theirs.owners {
-                self.follow_owners(stream, cluster, owners).await;
+            if let Err(error) = self.inherit(stream, cluster, theirs.inheritance.as_ref()).await {
+                tracing::debug!(%stream, %error, "cannot store the origin's owners and declaration; retrying");
             }
-        }
-    }
-
-    /// Gives a mirror the owners of its origin, so that a promotion resumes no paused source.
-    async fn follow_owners(&self, stream: StreamId, cluster: &str, theirs: &pb::Owners) {
-        let view = self.local.control.view();
-        let Some(stream) = view.stream_by_id(stream) else {
-            return;
-        };
-        let update = pb::UpdateStream {
-            owners: view.inherited_owners(&stream, cluster, theirs),
-            ..pb::UpdateStream::default()
-        };
-        if update.owners.is_some()
-            && let Err(error) = self
-                .local
-                .control
-                .streams()
-                .amend(&stream, update, Origin::default())
-                .await
-        {
-            tracing::debug!(stream = %stream.spec.name, %error, "cannot store the origin's owners; retrying");
         }
     }
 
@@ -275,14 +198,9 @@ impl Gateway {
             copies.push(match stream {
                 Some(stream) => pb::CopyState {
                     // Send no settings that a rescue may have rolled back, because the mirror's settings may be newer.
-                    spec: (is_current && stream.rescued_revision == 0)
-                        .then(|| spec_for(&stream.spec_for_mirrors(), theirs.feature_level)),
+                    spec: (is_current && stream.rescued_revision == 0).then(|| stream.spec_for_mirrors().into_owned()),
                     settings_revision: stream.settings_revision,
-                    owners: if is_current {
-                        self.local.control.view().owners_for_mirrors(&stream)
-                    } else {
-                        None
-                    },
+                    inheritance: is_current.then(|| self.inheritance(&stream)),
                     ..self.announced_state(&stream)
                 },
                 None => pb::CopyState {

@@ -5,6 +5,7 @@
 //! own task, so no stream waits for another.
 
 mod exchange;
+mod inheritance;
 mod operations;
 mod startup_check;
 
@@ -16,7 +17,6 @@ use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
 use super::Gateway;
-use super::feed::mirrors_consumers;
 use crate::base::Tasks;
 use crate::control::failover::{Action, Context, Event, Machine, OperationId};
 use crate::control::view::StreamView;
@@ -66,7 +66,6 @@ impl Gateway {
             is_removed: stream.is_none_or(|stream| stream.state == v1::StreamState::Removed),
             is_rescued: stream.is_some_and(|stream| stream.rescued_revision != 0),
             is_leader: self.local.control.leads_meta(),
-            mirrors_consumers: mirrors_consumers(&self.local.broker),
             may_take_over: &|cluster| self.access.allows(cluster, RemoteRight::TakeOver),
         })
     }
@@ -163,7 +162,9 @@ impl Gateway {
         let (cluster, request) = (caller.to_owned(), Box::new(request));
         let mut result = self.handle(stream.id, Event::Requested { cluster, request }).await;
         if let Some(HandOverResult::Sealed(sealed)) = &mut result {
-            sealed.feature_level = self.local.broker.view().feature_level();
+            let view = self.local.control.view();
+            sealed.feature_level = view.feature_level();
+            sealed.inheritance = view.stream_by_id(stream.id).map(|sealed| self.inheritance(&sealed));
         }
         Ok(pb::HandOverResponse {
             result: Some(result.unwrap_or(HandOverResult::Preparing(pb::Preparing {}))),

@@ -3,11 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
-use mainstem_protocol::feature::Feature;
 use tokio::time::timeout;
 
 use super::exchange::RESPONSE_TIMEOUT;
-use super::mirrors_consumers;
 use crate::Gateway;
 use crate::broker::{ShardAccess, ShardSource};
 use crate::control::failover::{Change, Operation, Outcome, Position};
@@ -119,6 +117,8 @@ impl Gateway {
                 self.read_position(&shards, with_consumers).await?
             }
             Operation::CatchUp(sealed) => {
+                let writer = stream.copy.as_ref().map_or("", |copy| &copy.cluster);
+                self.inherit(stream.id, writer, sealed.inheritance.as_ref()).await?;
                 let shards = shards()?;
                 let all = shards
                     .iter()
@@ -168,7 +168,7 @@ impl Gateway {
         let epoch = stream.copy.as_ref().and_then(|copy| copy.epoch);
         let is_forced = epoch.is_some_and(|epoch| !epoch.granted);
         let was_recovered = stream.shards.iter().any(|place| place.recovery_mark != 0);
-        if !(is_forced || was_recovered) || !mirrors_consumers(&self.local.broker) {
+        if !(is_forced || was_recovered) {
             return Ok(false);
         }
         let consumers = self.local.broker.consumers();
@@ -267,10 +267,7 @@ impl Gateway {
         let mirroring = self.local.broker.mirroring();
         mirroring.wait_for_tail(access, Sequence::new(end.tail)).await;
         // Equal ends are not enough. For example, a purge can delete only message IDs.
-        let level = sealed.feature_level.min(self.local.broker.view().feature_level());
-        if Feature::CompleteCopies.is_active(level) {
-            mirroring.wait_for_origin_revision(access, sealed.revision).await;
-        }
+        mirroring.wait_for_origin_revision(access, sealed.revision).await;
         // There are no digests if consumers do not follow the stream.
         let Some(digest) = sealed.consumer_digests.get(index) else {
             return Ok(());

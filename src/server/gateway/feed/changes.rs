@@ -1,7 +1,5 @@
 //! Turns the changes of a shard into frames. This part of a feed has no timers, and reads only through [`FeedSource`].
 
-use mainstem_protocol::feature::Feature;
-
 use super::deletions::DeletionQueue;
 use super::source::FeedSource;
 use crate::broker::error::ReadError;
@@ -91,7 +89,7 @@ impl<S: FeedSource> ChangeFeed<S> {
         let may_be_held = at.standby.replaced_below.get() > 0;
         let mut feed = Self {
             source,
-            awaits_replacements: !request.gathers && Feature::MirroredDurability.is_active(request.feature_level),
+            awaits_replacements: !request.gathers,
             // The mirror may be waiting for messages of an earlier writer that this shard does not have.
             complete_at: request.complete_at.min(at.tail.max(at.standby.complete_at).get()),
             sent: from,
@@ -318,9 +316,7 @@ impl<S: FeedSource> ChangeFeed<S> {
     /// Reports purges, expired delete markers and replaced schedules to a mirror once it has the resulting deletions. A
     /// watch that reloaded earlier would still find the deleted values there.
     fn deletions_sent(&mut self, expired_marker: u64) -> Option<pb::DeletionsSent> {
-        if self.purges.is_none() || !Feature::WatchResync.is_active(self.source.level()) {
-            return None;
-        }
+        self.purges.as_ref()?;
         let at = self.source.positions();
         let current = pb::DeletionsSent {
             watch_version: at.watch_version,
@@ -369,10 +365,7 @@ impl<S: FeedSource> ChangeFeed<S> {
             upto: frame.batches.iter().rfind(has_holes).map_or(start, end_of),
         };
         self.dedup_sent = frame.batches.last().map_or(start, end_of);
-        if range.from >= range.upto
-            || self.purges.is_none()
-            || !Feature::MirrorDeduplication.is_active(self.source.level())
-        {
+        if range.from >= range.upto || self.purges.is_none() {
             return Ok(frame);
         }
         let mut page = self.source.dedup_page(range).await?;

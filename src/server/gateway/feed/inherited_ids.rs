@@ -1,7 +1,5 @@
 //! Reports the message IDs that a shard has inherited from earlier writers, which may have forgotten them since.
 
-use mainstem_protocol::feature::Feature;
-
 use crate::broker::error::ReadError;
 use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
@@ -17,9 +15,6 @@ pub(super) async fn report(
     stream: &StreamView,
     access: &ShardAccess,
 ) -> Result<pb::FollowFrame, ReadError> {
-    if !Feature::MirrorDeduplication.is_active(broker.view().feature_level()) {
-        return Ok(pb::FollowFrame::default());
-    }
     let oldest_us = (broker.clock().now_us() + EXPIRY_MARGIN_US).saturating_sub(stream.spec.duplicate_window_us());
     let upto = broker.mirroring().epochs_of(access).await?.newest_start().get();
     let mut from = Sequence::FIRST.get();

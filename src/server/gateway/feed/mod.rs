@@ -11,7 +11,6 @@ pub(crate) mod source;
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt as _, try_unfold};
-use mainstem_protocol::feature::Feature;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -23,23 +22,17 @@ use super::local::LocalCluster;
 use super::pacer::Pacer;
 use super::source::advance_hold;
 use crate::base::reason;
+use crate::broker::Consistency;
 use crate::broker::error::ReadError;
-use crate::broker::{Broker, Consistency};
 use crate::control::view::StreamView;
 use crate::model::Sequence;
-use crate::model::limits::ACK_PENDING_MAX;
 use crate::service::{ServiceError, drained};
+use crate::wire::internal as pb;
 use crate::wire::options::STREAM;
-use crate::wire::{internal as pb, raised_limits};
 
 /// Interval at which a call that streams an idle shard sends the shard's current range of sequences, so that the
 /// receiving cluster knows that it is caught up.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Returns true if this cluster can send and store consumers in feeds.
-pub(super) fn mirrors_consumers(broker: &Broker) -> bool {
-    Feature::StandbyConsumers.is_active(broker.view().feature_level())
-}
 
 /// The state of a call that streams one shard's messages and deletions to another cluster.
 struct Feed {
@@ -55,7 +48,7 @@ struct Feed {
     consumers: Option<ConsumerFeed>,
     /// Cancelled when the stream is removed or quarantined.
     removal: CancellationToken,
-    /// Ends the feed of a source, because earlier releases look for new shards only when they reconnect.
+    /// Ends the feed of a source, which finds the new shards when it reconnects.
     growth: CancellationToken,
     draining: watch::Receiver<bool>,
     is_over: bool,
@@ -83,6 +76,8 @@ pub(super) async fn follow(
     }
     let access = broker.shard(&stream, request.shard)?;
     let access = broker.replicas().ready(&access, Consistency::Linearizable).await?;
+    crate::version::check_level(&caller, request.feature_level)
+        .map_err(|error| ServiceError::new(reason::MIRROR_FAILED, error.to_string()))?;
     if !request.gathers {
         check_options(&stream, request.feature_level)?;
     }
@@ -111,10 +106,9 @@ pub(super) async fn follow(
         return Ok(futures_util::stream::empty().boxed());
     }
     let from = Sequence::new(request.from.max(1));
-    let may_be_standby = !request.gathers && Feature::MirroredDurability.is_active(request.feature_level);
     let source = ClusterShard {
         reader: broker.mirroring().chunk_reader(&access, from),
-        candidate: may_be_standby.then_some(caller),
+        candidate: (!request.gathers).then_some(caller),
         broker,
         access,
     };
@@ -137,48 +131,16 @@ pub(super) async fn follow(
     };
     feed.add_consumers(&mut first)?;
     feed.first = Some(first);
-    let is_older = !Feature::RaisedLimits.is_active(request.feature_level);
-    let frames = try_unfold(feed, move |mut feed| async move {
-        let mut next = feed.next().await.map_err(Status::from)?;
-        if is_older && let Some(frame) = &mut next {
-            adapt_to_older_cluster(frame).map_err(Status::from)?;
-        }
+    let frames = try_unfold(feed, |mut feed| async move {
+        let next = feed.next().await.map_err(Status::from)?;
         Ok(next.map(|frame| (frame, feed)))
     });
     Ok(frames.boxed())
 }
 
-/// Prepares a frame for a cluster below version 4. Fails if that cluster cannot decode the frame, because its replicas
-/// would stop when they apply it.
-fn adapt_to_older_cluster(frame: &mut pb::FollowFrame) -> Result<(), ServiceError> {
-    let reject = |what: String| {
-        let message = format!("{what} of more than 255 bytes: upgrade the receiving cluster to cluster version 4");
-        Err(ServiceError::new(reason::MIRROR_FAILED, message))
-    };
-    if let Some(batch) = frame
-        .batches
-        .iter()
-        .find(|batch| raised_limits::needs_long_subjects(&batch.batch, frame.has_schedules))
-    {
-        return reject(format!("the batch at sequence {} has a subject", batch.base));
-    }
-    let changes = frame.consumers.iter_mut().flat_map(|update| &mut update.changes);
-    let parts = changes.flat_map(|changes| &mut changes.checkpoints);
-    for spec in parts.filter_map(|part| part.consumer.as_mut()?.spec.as_mut()) {
-        if raised_limits::any_long(&spec.filters) {
-            return reject(format!("consumer {:?} has a filter", spec.name));
-        }
-        // Earlier releases do not apply this bound themselves.
-        spec.max_ack_pending = spec.max_ack_pending.min(ACK_PENDING_MAX as u32);
-    }
-    Ok(())
-}
-
 /// Fails if a mirror at `level` would drop an option that it needs.
 fn check_options(stream: &StreamView, level: u32) -> Result<(), ServiceError> {
-    let unknown = STREAM
-        .iter()
-        .filter(|option| option.is_inactive(level) && option.is_unsafe_at(level));
+    let unknown = STREAM.iter().filter(|option| option.is_unsafe_at(level));
     let needed = unknown.filter(|option| option.value(&stream.spec).is_set());
     let Some(version) = needed.filter_map(|option| option.since).max() else {
         return Ok(());
@@ -223,8 +185,7 @@ impl Feed {
     /// Adds the consumer changes that are due. Returns true if there are any.
     fn add_consumers(&mut self, frame: &mut pb::FollowFrame) -> Result<bool, ReadError> {
         let source = &self.changes.source;
-        // The cluster version can be raised while the feed is open.
-        if self.wants_consumers && self.consumers.is_none() && mirrors_consumers(&source.broker) {
+        if self.wants_consumers && self.consumers.is_none() {
             self.consumers = Some(ConsumerFeed::new(
                 source.broker.clone(),
                 source.access.clone(),

@@ -126,7 +126,7 @@ impl FeedSource for ClusterShard {
 
     async fn settled_positions(&mut self) -> Positions {
         let mut settled = self.reader.settled_positions().await;
-        // A node of an earlier release does not report this.
+        // Any message of such a stream may have been replaced.
         if self.stream().is_some_and(|stream| stream.spec.replaces_messages()) {
             settled.standby.replaced_below = Sequence::new(u64::MAX);
         }

@@ -1,6 +1,7 @@
 //! A node's link to another cluster: a set of connections to one of that cluster's nodes, with health checks and
 //! reconnection.
 
+mod dial;
 mod identity;
 mod lanes;
 mod set;
@@ -9,7 +10,7 @@ use std::error::Error;
 use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -29,7 +30,7 @@ use super::version;
 use crate::base::{Backoff, error_chain};
 use crate::machine::meta::addresses_to_keep;
 use crate::model::micros;
-use crate::wire::connector::{self, Connector};
+use crate::wire::connector;
 use crate::wire::internal::gateway_client::GatewayClient;
 use crate::wire::v1::LinkState;
 use crate::wire::{internal as pb, v1};
@@ -133,8 +134,6 @@ pub(super) struct Link {
     retry_now: Notify,
     lanes: Lanes,
     calls: AtomicU64,
-    /// Set once the other cluster has reported that it checks the grants of forwarded users.
-    enforces_users: AtomicBool,
     /// The version of the other cluster at the last contact.
     pub(super) feature_level: Mutex<Option<u32>>,
     /// The last time that any mirrored shard on this link received more data than a heartbeat.
@@ -159,7 +158,6 @@ impl Link {
             broken: Notify::new(),
             lanes: Lanes::new(),
             calls: AtomicU64::new(0),
-            enforces_users: AtomicBool::new(false),
             feature_level: Mutex::default(),
             last_bulk: LastReceived::default(),
         })
@@ -188,12 +186,6 @@ impl Link {
     /// Reports that a call failed to connect although the link appeared to be up. The link then reconnects.
     pub(super) fn report_broken(&self) {
         self.broken.notify_one();
-    }
-
-    /// Returns true if the other cluster checks the grants of forwarded users. Otherwise it allows every request within
-    /// the link's rights.
-    pub(super) fn enforces_users(&self) -> bool {
-        self.enforces_users.load(Ordering::Acquire)
     }
 
     fn end(&self) {
@@ -465,10 +457,7 @@ impl Link {
     async fn connect(&self, links: &LinkSet, address: &str) -> Result<Connection, ConnectError> {
         let down = |what: String| ConnectError::Down(format!("{address}: {what}"));
         let endpoint = endpoint(address).map_err(|error| down(error.to_string()))?;
-        let dial = links.dial.clone().map(|dial| {
-            let (address, cluster) = (address.to_owned(), self.remote.name.clone());
-            Connector::new(move || dial.dial(address.clone(), cluster.clone()))
-        });
+        let dial = Some(dial::connector(links.dial.clone(), address, &self.remote.name));
         let connect = async || {
             let connecting = connector::connect(&endpoint, dial.clone());
             tokio::time::timeout(RESPONSE_TIMEOUT, connecting)
@@ -548,6 +537,8 @@ impl Link {
         check_identity(&self.remote.name, &own, &answer).map_err(ConnectError::rejected)?;
         let clusters = (links.local.cluster_name.as_str(), self.remote.name.as_str());
         version::check(clusters, (answer.oldest_version, answer.version)).map_err(ConnectError::rejected)?;
+        *self.feature_level.lock() = Some(answer.feature_level);
+        version::check_level(&self.remote.name, answer.feature_level).map_err(ConnectError::rejected)?;
         let pin = pb::PinRemote {
             name: self.remote.name.clone(),
             cluster_id: answer.cluster_id.clone(),
@@ -561,8 +552,6 @@ impl Link {
         } else if !pin.addresses.is_empty() && pin.addresses != self.recorded(&own) {
             let _ = tokio::time::timeout(RECORD_ADDRESSES_TIMEOUT, links.local.control.remotes().pin(pin)).await;
         }
-        *self.feature_level.lock() = Some(answer.feature_level);
-        self.enforces_users.fetch_or(answer.enforces_users, Ordering::AcqRel);
         Ok(Welcome {
             round_trip,
             addresses: answer.addresses,

@@ -25,7 +25,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns whether a mirror has the messages and the deletions of the writer's state `frame`.
 fn has_reached(at: &Positions, frame: &pb::FollowFrame) -> bool {
     let deleted = |tail: u64, messages: u64| tail.saturating_sub(messages);
-    // An earlier release does not report its messages.
+    // A node of release 0.4.0 does not report its messages.
     let has_deletions =
         frame.copy.is_none() || deleted(at.tail.get(), at.messages) >= deleted(frame.tail, frame.messages);
     // A mirror that awaits replacements can have an old value of a key whose later value it has passed.

@@ -19,7 +19,7 @@ pub(super) enum MirrorError {
     Unconfirmed(String),
     #[error(
         "this copy has diverged: from sequence {from} it has messages that the copy in {origin:?} does not have; \
-         `mainstem mirror rejoin` quarantines them"
+         `mainstem mirror rejoin` sets them aside in another stream"
     )]
     Diverged { from: u64, origin: String },
     #[error("this copy has no messages in common with the copy in {0:?}")]

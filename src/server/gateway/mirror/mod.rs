@@ -32,7 +32,6 @@ use self::repair::Repair;
 use self::reuse::FormerCopy;
 use self::status::Progress;
 use self::store::ShardWriter;
-use super::feed::mirrors_consumers;
 use super::leadership::Leadership;
 use super::link::{LinkSet, follow_request};
 use super::local::LocalCluster;
@@ -218,9 +217,8 @@ impl Mirrors {
         let origin = writer.origin;
         let shared = writer.shard;
         let (epochs, tail) = shared.epochs();
-        let wants_consumers = mirrors_consumers(&self.local.broker);
         let request = pb::FollowRequest {
-            consumers: wants_consumers,
+            consumers: true,
             complete_at: shared.positions().standby.complete_at.get(),
             ..follow_request(origin.stream, origin.index, (tail, &epochs))
         };
@@ -242,7 +240,7 @@ impl Mirrors {
         tokio::select! {
             biased;
             never = repair.run() => match never {},
-            result = self.store_frames(task, writer, frames, wants_consumers, until) => result,
+            result = self.store_frames(task, writer, frames, until) => result,
         }
     }
 
@@ -251,7 +249,6 @@ impl Mirrors {
         task: &MirrorTask,
         writer: ShardWriter<'_>,
         mut frames: Frames,
-        wants_consumers: bool,
         until: Sequence,
     ) -> Result<(), MirrorError> {
         let origin = writer.origin;
@@ -289,9 +286,8 @@ impl Mirrors {
             if is_last {
                 return pipeline.finish().await;
             }
-            // An origin of an earlier release sends deletions too soon. A new feed repeats them.
+            // The shard ignores deletions that arrive before their replacements. A new feed repeats them.
             has_ignored_deletions |= shared.positions().tail.get() < deletions_need;
-            let is_upgraded = !wants_consumers && mirrors_consumers(&self.local.broker);
             if let Some(update) = update {
                 if !update.changes.is_empty() {
                     pipeline.finish().await?;
@@ -301,7 +297,7 @@ impl Mirrors {
                 progress.has_consumers |= status.behind_us.is_some();
                 progress.consumers = Some(status);
             }
-            if is_upgraded || consumers.needs_resend() || (has_ignored_deletions && theirs.is_some()) {
+            if consumers.needs_resend() || (has_ignored_deletions && theirs.is_some()) {
                 return Ok(());
             }
             let at = shared.positions();

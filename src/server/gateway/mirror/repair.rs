@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -18,9 +17,7 @@ use crate::base::Backoff;
 use crate::broker::ShardAccess;
 use crate::control::failover;
 use crate::control::operations::LinkError;
-use crate::error::CallError;
 use crate::link::{LinkSet, follow_request};
-use crate::liveness::FeedError;
 use crate::machine::Epochs;
 use crate::machine::shard::has_ids_of;
 use crate::model::Sequence;
@@ -70,13 +67,6 @@ pub(super) struct Repair<'a> {
 impl Repair<'_> {
     /// Runs beside a feed, which must have shown that the shard has not diverged.
     pub async fn run(self) -> ! {
-        let view = self.writer.local.control.view();
-        let mut changes = view.watch();
-        while !Feature::CompleteCopies.is_active(view.feature_level()) {
-            if changes.changed().await.is_err() {
-                std::future::pending().await
-            }
-        }
         let rebuild_at = Instant::now() + GRACE_PERIOD;
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         while self.recorded() != Some(CopyVerdict::Matches) {
@@ -113,9 +103,7 @@ impl Repair<'_> {
     }
 
     async fn compare(&self) -> Result<CopyVerdict, LinkError> {
-        let ShardWriter {
-            local, origin, shard, ..
-        } = self.writer;
+        let ShardWriter { local, origin, .. } = self.writer;
         let stream = local
             .control
             .view()
@@ -132,26 +120,11 @@ impl Repair<'_> {
             };
             async move { Ok(self.links.first_frame(&origin.cluster, request).await?) }
         };
-        match first_missing(own_page, their_page).await {
-            Ok(None) if self.has_inherited_ids(access, &request).await? => Ok(CopyVerdict::Matches),
-            Ok(_) => Ok(CopyVerdict::MissingMessages),
-            // An earlier release lists no deletions.
-            Err(MirrorError::Call(CallError::Feed(FeedError::Closed))) => {
-                let floor = shard.positions().floor.get();
-                let mut feed = self.links.open_feed(&origin.cluster, request).await?;
-                loop {
-                    let frame = feed.next().await?;
-                    if frame.floor >= floor {
-                        return Ok(CopyVerdict::FloorMatches);
-                    }
-                    // The leading parts of a split frame have no count, and a lower floor than the origin.
-                    if frame.messages > 0 {
-                        return Ok(CopyVerdict::MissingMessages);
-                    }
-                }
-            }
-            Err(error) => Err(error.into()),
+        let missing = first_missing::<MirrorError, _, _>(own_page, their_page).await?;
+        if missing.is_none() && self.has_inherited_ids(access, &request).await? {
+            return Ok(CopyVerdict::Matches);
         }
+        Ok(CopyVerdict::MissingMessages)
     }
 
     /// Returns false if this cluster has purged or expired IDs that the origin has kept since a forced promotion.

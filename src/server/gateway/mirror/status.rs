@@ -46,6 +46,7 @@ pub(super) fn describe(local: &LocalCluster, shard: ShardId, task: &MirrorTask) 
             .standby
             .completeness(task.origin.epoch, local.broker.view().feature_level());
         status.tail = at.tail.get();
+        status.unused = progress.origin_epochs.unused_in(status.tail..status.origin_tail());
         status.set_completeness(completeness);
         if completeness == CopyCompleteness::MissingMessages {
             status.problem = describe_missing(&handle, &task.origin);
@@ -62,10 +63,8 @@ pub(super) fn describe(local: &LocalCluster, shard: ShardId, task: &MirrorTask) 
         let is_current = status.problem.is_empty() && silence.is_some_and(|silence| silence < SILENCE_TIMEOUT);
         if is_sound
             && is_current
-            && let Some(origin_tail) = progress.origin_tail
+            && let Some(missing) = status.behind()
         {
-            let unused = progress.origin_epochs.unused_in(status.tail..origin_tail);
-            let missing = origin_tail.saturating_sub(status.tail) - unused;
             let age_us = progress
                 .origin_time
                 .saturating_sub(at.last_time.map_or(0, |time| time.get()));

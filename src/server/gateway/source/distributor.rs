@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::predecessor::{ORIGIN_HEADER, Origin};
 use super::selection::Selection;
 use crate::broker::message_bytes_max;
 use crate::control::view::StreamView;
@@ -33,7 +34,7 @@ pub(crate) struct SourceBatch {
     /// The range of source sequences that the batch covers.
     pub from: u64,
     pub upto: u64,
-    /// For a mirror, the append time of the messages, whose sequences are then consecutive.
+    /// For a mirror or a successor, the append time of the messages. A mirror's sequences are also consecutive.
     pub time_us: Option<u64>,
 }
 
@@ -64,8 +65,8 @@ pub(crate) struct Distributor<'a> {
     /// Id of the source stream.
     source: String,
     selection: &'a Selection<'a>,
-    /// For a mirror, the append time of the batch that is being built.
-    time_us: Option<u64>,
+    /// For a mirror or a successor, the append time of the batch that is being built for each destination shard.
+    times_us: Vec<Option<u64>>,
     /// The next source sequence that each destination shard expects.
     next: &'a [u64],
     /// For each destination shard: the batch that is being built, the first source sequence that it covers, and the
@@ -81,7 +82,7 @@ impl<'a> Distributor<'a> {
             stream,
             source,
             selection,
-            time_us: None,
+            times_us: vec![None; next.len()],
             next,
             batches: next
                 .iter()
@@ -93,8 +94,9 @@ impl<'a> Distributor<'a> {
     }
 
     /// Routes the messages of a source batch. Skips messages below `floor`, the source shard's first retained sequence.
+    /// `copied_below` has the position of each destination shard in the stream from which the batch was copied, if any.
     /// Fails if the batch cannot be decoded.
-    pub(crate) fn add(&mut self, batch: &MirroredBatch, floor: u64) -> Result<(), BatchError> {
+    pub(crate) fn add(&mut self, batch: &MirroredBatch, floor: u64, copied_below: &[u64]) -> Result<(), BatchError> {
         if batch.append_time_us < self.selection.start_time_us {
             return Ok(());
         }
@@ -113,14 +115,20 @@ impl<'a> Distributor<'a> {
             if is_deleted || sequence < floor {
                 continue;
             }
-            if let Err(why) = self.route(sequence, batch.append_time_us, &record) {
+            if let Err(why) = self.route(sequence, batch.append_time_us, &record, copied_below) {
                 self.skipped.push(Skipped { sequence, why });
             }
         }
         Ok(())
     }
 
-    fn route(&mut self, sequence: u64, time_us: u64, record: &RecordView<'_>) -> Result<(), SkipReason> {
+    fn route(
+        &mut self,
+        sequence: u64,
+        time_us: u64,
+        record: &RecordView<'_>,
+        copied_below: &[u64],
+    ) -> Result<(), SkipReason> {
         if waits(record.headers) {
             // Skip a pending scheduled message. It is copied later, when the source delivers it.
             return Ok(());
@@ -146,13 +154,28 @@ impl<'a> Distributor<'a> {
         if self.next.get(shard).is_none_or(|next| sequence < *next) {
             return Ok(());
         }
+        if let Some(below) = copied_below.get(shard)
+            && Origin::of(record).is_some_and(|origin| origin.sequence < *below)
+        {
+            return Ok(());
+        }
         let via = format!("{before} {}", self.source);
+        let origin = self.selection.predecessor.map(|(shard, epoch_mark)| {
+            Origin {
+                shard,
+                epoch_mark,
+                sequence,
+            }
+            .to_string()
+        });
         let provenance;
         let is_mirror = self.selection.is_mirror;
         let mut headers: Vec<_> = record.headers.into_iter().collect();
         let is_jetstream_source = self.selection.is_jetstream_source;
         let is_replaced = |name: &str| {
-            name == TTL_IGNORED || (name == VIA && !is_mirror) || (name == SOURCE_HEADER && is_jetstream_source)
+            name == TTL_IGNORED
+                || ([VIA, ORIGIN_HEADER].contains(&name) && !is_mirror)
+                || (name == SOURCE_HEADER && is_jetstream_source)
         };
         let mut flags = String::new();
         remove_headers(&mut headers, is_replaced, &mut flags);
@@ -161,6 +184,7 @@ impl<'a> Distributor<'a> {
         }
         if !is_mirror {
             headers.push((VIA, via.trim_start().as_bytes()));
+            headers.extend(origin.as_ref().map(|origin| (ORIGIN_HEADER, origin.as_bytes())));
             headers.extend(record.message_id.map(|id| (MESSAGE_ID_HEADER, id.as_bytes())));
         }
         if is_jetstream_source {
@@ -182,12 +206,12 @@ impl<'a> Distributor<'a> {
         if size > max {
             return Err(SkipReason::TooLarge { size, max });
         }
-        if is_mirror {
+        if is_mirror || origin.is_some() {
             let last = self.batches[shard].2.last();
-            if last.is_some_and(|last| last + 1 != sequence || self.time_us != Some(time_us)) {
+            if last.is_some_and(|last| (is_mirror && last + 1 != sequence) || self.times_us[shard] != Some(time_us)) {
                 self.close_batch(shard, sequence);
             }
-            self.time_us = Some(time_us);
+            self.times_us[shard] = Some(time_us);
         }
         let mut pushed = self.batches[shard].0.push(&fields);
         if matches!(pushed, Err(BuildError::Full { .. })) {
@@ -208,7 +232,7 @@ impl<'a> Distributor<'a> {
             sequences: std::mem::take(sequences),
             from: std::mem::replace(from, upto),
             upto,
-            time_us: self.time_us,
+            time_us: self.times_us[shard],
         });
     }
 

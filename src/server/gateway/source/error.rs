@@ -28,6 +28,12 @@ pub(crate) enum SourceError {
     SeveralShards,
     #[error("the source has new shards")]
     NewShards,
+    #[error("the source is an unfinished successor")]
+    Unfinished,
+    #[error("the source has a successor, which receives its new messages; make the successor the source instead")]
+    Retired,
+    #[error("waiting until the source's predecessor, which is also a source, has been copied")]
+    AwaitsPredecessor,
     #[error("the stream has changed")]
     StreamChanged,
     #[error("this node's publish buffer is full")]

@@ -6,6 +6,9 @@
 
 pub(super) mod distributor;
 mod error;
+mod feed;
+mod pace;
+mod predecessor;
 mod release;
 mod restored;
 mod selection;
@@ -19,6 +22,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use mainstem_protocol::feature::Feature;
+use mainstem_protocol::wire::successor::is_unfinished;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -26,6 +30,9 @@ use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use self::error::SourceError;
+use self::feed::Feed;
+use self::pace::Pace;
+use self::predecessor::PredecessorPositions;
 use self::release::Copied;
 use self::selection::Selection;
 pub(crate) use self::store::advance_hold;
@@ -39,7 +46,6 @@ use super::retry::retry_until_cancelled;
 use crate::base::Tasks;
 use crate::broker::Consistency;
 use crate::broker::ShardAccess;
-use crate::broker::mirror::ChunkReader;
 use crate::control::view::{Paused, StreamView};
 use crate::machine::Epochs;
 use crate::model::{Revision, Sequence, StreamId};
@@ -47,8 +53,6 @@ use crate::wire::ancestor::Ancestor;
 use crate::wire::{internal as pb, v1};
 use distributor::{Distributor, Skipped};
 
-/// Maximum time that a read of a local source waits for new messages.
-const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of source messages by which a destination shard's stored position in the source may lag, when none of
 /// them were routed to that shard. Beyond this, an empty batch advances the position, which limits how much a new
 /// leader must read again.
@@ -108,51 +112,6 @@ struct Epoch {
     next: Vec<u64>,
 }
 
-/// Consecutive batches that were read from a source shard.
-struct Part {
-    batches: Vec<pb::MirroredBatch>,
-    epochs: Epochs,
-    floor: u64,
-    tail: u64,
-}
-
-/// A reader of a local or remote source shard.
-enum Feed {
-    /// A source in this cluster. The token is cancelled when the source stream is removed or quarantined.
-    Local(Box<ChunkReader>, CancellationToken),
-    Remote(Box<Frames>),
-}
-
-impl Feed {
-    async fn next(&mut self) -> Result<Part, SourceError> {
-        match self {
-            Feed::Local(parts, removal) => {
-                let next = removal.run_until_cancelled(parts.next()).await;
-                let part = next.ok_or(SourceError::Removed)??;
-                if part.batches.is_empty() {
-                    let changed = tokio::time::timeout(READ_TIMEOUT, parts.changed());
-                    let _ = removal.run_until_cancelled(changed).await.ok_or(SourceError::Removed)?;
-                }
-                Ok(Part {
-                    batches: part.batches,
-                    epochs: part.epochs,
-                    floor: part.at.floor.get(),
-                    tail: part.at.tail.get(),
-                })
-            }
-            Feed::Remote(feed) => {
-                let frame = feed.next().await?;
-                Ok(Part {
-                    batches: frame.batches,
-                    epochs: Epochs::of(frame.epochs),
-                    floor: frame.floor,
-                    tail: frame.tail,
-                })
-            }
-        }
-    }
-}
-
 /// Returns the sources of a stream that each have their own task. One task applies all filters of a mirror.
 pub(crate) fn read_separately(stream: &StreamView) -> &[v1::StreamSource] {
     let sources = &stream.spec.sources[..];
@@ -196,10 +155,11 @@ impl SourceTask {
         }
     }
 
-    fn record_progress(&self, shard: u32, unread: std::ops::Range<u64>, skipped: &[Skipped]) {
+    fn record_progress(&self, shard: u32, unread: Range<u64>, epochs: &Epochs, skipped: &[Skipped]) {
         let mut progress = self.progress.lock();
         progress.problem.clear();
-        progress.missing.insert(shard, unread.end.saturating_sub(unread.start));
+        let missing = unread.end.saturating_sub(unread.start) - epochs.unused_in(unread.clone());
+        progress.missing.insert(shard, missing);
         progress.processed_below.insert(shard, unread.start);
         progress.skipped += skipped.len() as u64;
         if let Some(first) = skipped.first() {
@@ -333,17 +293,23 @@ impl Sources {
     /// Reads all shards of a source until reading any of them fails.
     async fn read_all(&self, task: &SourceTask) -> Result<(), SourceError> {
         self.check_owner(task)?;
-        let (id, spec) = self.find_source(task).await?;
+        let (id, spec) = self.find_stream(task, &task.source.stream).await?;
         let shards = spec.shards;
         if id == task.stream.id.to_string() {
             return Err(SourceError::OwnSource);
+        }
+        // Its copies may be discarded and made again.
+        if is_unfinished(&spec) {
+            return Err(SourceError::Unfinished);
         }
         if shards > 1 && task.stream.is_jetstream_mirror() {
             return Err(SourceError::SeveralShards);
         }
         task.progress.lock().source_spec = spec.clone();
+        let keeps_times = Feature::Successors.is_active(self.local.control.view().feature_level());
+        let pace = (keeps_times && is_unfinished(&task.stream.spec)).then(|| Pace::new(shards));
         tokio::select! {
-            read = try_join_all((0..shards).map(|shard| self.read_shard(task, &id, shard))) => read.map(drop),
+            read = try_join_all((0..shards).map(|shard| self.read_shard(task, &id, shard, pace.as_ref()))) => read.map(drop),
             () = self.await_growth(task, shards), if spec.explicit_shards => Err(SourceError::NewShards),
         }
     }
@@ -352,7 +318,11 @@ impl Sources {
     async fn await_growth(&self, task: &SourceTask, shards: u32) {
         loop {
             tokio::time::sleep(GROWTH_CHECK_INTERVAL).await;
-            if self.find_source(task).await.is_ok_and(|(_, now)| now.shards != shards) {
+            if self
+                .find_stream(task, &task.source.stream)
+                .await
+                .is_ok_and(|(_, now)| now.shards != shards)
+            {
                 return;
             }
         }
@@ -372,14 +342,14 @@ impl Sources {
                 .is_some_and(|own| has_moved(&own))
     }
 
-    /// Returns a source's stream id and settings.
-    async fn find_source(&self, task: &SourceTask) -> Result<(String, v1::StreamSpec), SourceError> {
+    /// Returns the id and settings of a stream in the cluster of a task's source.
+    async fn find_stream(&self, task: &SourceTask, name: &str) -> Result<(String, v1::StreamSpec), SourceError> {
         let (source, namespace) = (&task.source, &task.stream.spec.namespace);
         if !task.is_local {
-            let found = self.links.describe(&source.cluster, namespace, &source.stream).await?;
+            let found = self.links.describe(&source.cluster, namespace, name).await?;
             return Ok((found.stream_id, found.spec.unwrap_or_default()));
         }
-        let found = self.local.broker.stream(namespace, &source.stream)?;
+        let found = self.local.broker.stream(namespace, name)?;
         Ok((found.id.to_string(), found.spec.clone()))
     }
 
@@ -421,7 +391,13 @@ impl Sources {
     /// Reads one source shard, one writer epoch at a time. A writer epoch is the range of messages that one cluster
     /// wrote between two failovers. Epochs are read separately because, after a forced failover, the same sequence can
     /// refer to different messages in different epochs.
-    async fn read_shard(&self, task: &SourceTask, id: &str, shard: u32) -> Result<(), SourceError> {
+    async fn read_shard(
+        &self,
+        task: &SourceTask,
+        id: &str,
+        shard: u32,
+        pace: Option<&Pace>,
+    ) -> Result<(), SourceError> {
         let accesses = self.local.broker.shards_of(&task.stream, &[])?;
         let (mut epochs, ancestor) = self.source_history(task, id, shard).await?;
         if let Some(ancestor) = ancestor {
@@ -449,7 +425,7 @@ impl Sources {
             let (copied, receiver) = watch::channel(Copied::default());
             let is_held = self.is_held(task);
             epochs = tokio::select! {
-                epochs = self.read_epoch(task, (id, shard), &accesses, epoch, &copied) => epochs?,
+                epochs = self.read_epoch(task, (id, shard), &accesses, epoch, &copied, pace) => epochs?,
                 never = self.report_positions(task, (id, shard), receiver), if is_held => match never {},
             };
         }
@@ -515,7 +491,7 @@ impl Sources {
     }
 
     /// Copies the messages of one writer epoch until a failover ends that epoch. Returns the source's list of epochs at
-    /// that time.
+    /// that time. Only an unfinished successor has a `pace`.
     async fn read_epoch(
         &self,
         task: &SourceTask,
@@ -523,6 +499,7 @@ impl Sources {
         accesses: &[ShardAccess],
         epoch: Epoch,
         copied: &watch::Sender<Copied>,
+        pace: Option<&Pace>,
     ) -> Result<Epochs, SourceError> {
         let (stream, source) = (&*task.stream, &task.source);
         // A start sequence does not apply to the source's further shards.
@@ -532,7 +509,7 @@ impl Sources {
         } else {
             start::start_sequence(&self.local.broker, task, accesses, id).await?
         };
-        let selection = Selection::new(&stream.spec, source, start)?;
+        let selection = Selection::new(&stream.spec, source, start, pace.map(|_| (shard, epoch.epoch.mark)))?;
         let Epoch {
             epoch,
             position_key: mark,
@@ -545,8 +522,16 @@ impl Sources {
         let own_tail = accesses.first().map_or(0, |access| access.positions().tail.get());
         let mut feed = self.open_source(task, id, shard, at).await?;
         let (is_held, mut stored_at) = (self.is_held(task), Instant::now());
+        let (mut postponed, mut inherited) = (None, PredecessorPositions::new());
         loop {
-            let part = feed.next().await?;
+            let mut part = match postponed.take() {
+                Some(part) => part,
+                None => feed.next().await?,
+            };
+            if let Some(pace) = pace {
+                let admitted = pace.admit(shard, &part.batches, self.local.clock.now_us()).await;
+                postponed = part.split_off(admitted);
+            }
             self.check_owner(task)?;
             if !part.epochs.starts().iter().any(|other| other.mark == epoch.mark) {
                 // A failover has discarded this epoch. The source's messages now belong to other epochs.
@@ -565,7 +550,12 @@ impl Sources {
             }
             let mut distributor = Distributor::new(stream, id.to_owned(), &selection, &next);
             for batch in part.batches.iter().take_while(is_of_epoch) {
-                distributor.add(batch, part.floor)?;
+                let copied_below = if selection.is_mirror {
+                    &[]
+                } else {
+                    self.copied_below(task, accesses, batch, &mut inherited).await?
+                };
+                distributor.add(batch, part.floor, copied_below)?;
                 at = at.max(batch.base + u64::from(batch.record_count) - batch.rejected.len() as u64);
             }
             // A batch beyond the epoch's end also shows that the epoch is over, because the epoch's last messages may
@@ -587,7 +577,7 @@ impl Sources {
             let mut skipped = skipped.collect::<Result<Vec<_>, _>>()?;
             let broker = &self.local.broker;
             skipped.extend(store(broker, stream, accesses, mark, gathered, &mut next, unstorable).await?);
-            task.record_progress(shard, upto..part.tail, &skipped);
+            task.record_progress(shard, upto..part.tail, &part.epochs, &skipped);
             copied.send_replace(Copied {
                 next: upto,
                 floor: part.floor,
@@ -602,15 +592,21 @@ impl Sources {
     pub(super) fn status(&self) -> Vec<v1::GatheredSource> {
         let running = self.running.lock();
         let state = |task: &Arc<SourceTask>| {
+            let is_retired = !is_unfinished(&task.stream.spec) && self.is_retired(task);
             let progress = task.progress.lock();
+            // The backlog is unknown after an error.
+            let missing =
+                (!progress.missing.is_empty() && progress.problem.is_empty()).then(|| progress.missing.values().sum());
             v1::GatheredSource {
                 namespace: task.stream.spec.namespace.clone(),
                 name: task.stream.spec.name.clone(),
                 source: Some(task.source.clone()),
-                // The backlog is unknown after an error.
-                missing: (!progress.missing.is_empty() && progress.problem.is_empty())
-                    .then(|| progress.missing.values().sum()),
-                problem: progress.problem.clone(),
+                missing,
+                problem: if is_retired && missing == Some(0) {
+                    SourceError::Retired.to_string()
+                } else {
+                    progress.problem.clone()
+                },
                 skipped: progress.skipped,
                 has_gap: progress.last_gap.is_some_and(|at| at.elapsed() < GAP_ALARM_TIME),
                 processed_below: progress.processed_below.clone(),

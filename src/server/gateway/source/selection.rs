@@ -17,6 +17,8 @@ pub(crate) struct Selection<'a> {
     pub is_mirror: bool,
     /// The source follows JetStream's rules, and is not a mirror.
     pub is_jetstream_source: bool,
+    /// For an unfinished successor, the shard that is being read and the mark of its writer epoch.
+    pub predecessor: Option<(u32, u64)>,
 }
 
 impl<'a> Selection<'a> {
@@ -24,6 +26,7 @@ impl<'a> Selection<'a> {
         spec: &v1::StreamSpec,
         source: &'a v1::StreamSource,
         start_sequence: u64,
+        predecessor: Option<(u32, u64)>,
     ) -> Result<Self, TransformError> {
         let is_mirror = jetstream::is_mirror(spec);
         let sources = if is_mirror {
@@ -41,6 +44,7 @@ impl<'a> Selection<'a> {
             start_time_us: jetstream::start(spec, source).time_us,
             is_mirror,
             is_jetstream_source: jetstream::has_rules(spec) && !is_mirror,
+            predecessor,
         })
     }
 

@@ -23,6 +23,12 @@ const PROBE_POSITION: u64 = u64::MAX;
 /// A destination shard, a batch, its range in the source, and the position that it keeps in a mirror.
 type Write = (usize, Bytes, SourceStamp, Option<OriginalPosition>);
 
+/// Returns the position that a copy keeps. Only a mirror keeps the sequence.
+fn original(stream: &StreamView, sequence: u64, time_us: Option<u64>) -> Option<OriginalPosition> {
+    let sequence = if stream.is_jetstream_mirror() { sequence } else { 0 };
+    time_us.map(|time_us| OriginalPosition { sequence, time_us })
+}
+
 /// Submits batches and waits for all outcomes. Repeats the batches of a mirror while its shard skips a long gap.
 async fn submit_all(
     broker: &Broker,
@@ -35,7 +41,9 @@ async fn submit_all(
         let rest = &items[outcomes.len()..];
         let results = submit(broker, stream, accesses, rest.to_vec(), None).await?;
         for (result, (_, _, stamp, original)) in results.into_iter().zip(rest) {
-            if let (Some(_), Ok(ItemOutcome::Rejected(rejection))) = (original, &result) {
+            if let (Some(OriginalPosition { sequence: 1.., .. }), Ok(ItemOutcome::Rejected(rejection))) =
+                (original, &result)
+            {
                 if *rejection == PublishRejection::BadBatch {
                     return Err(SourceError::Diverged);
                 }
@@ -99,6 +107,17 @@ pub(super) async fn positions(
     source: u64,
     family: &SourceFamily,
 ) -> Result<Vec<u64>, SourceError> {
+    probe_positions(broker, stream, accesses, source, Some(family)).await
+}
+
+/// Like [`positions`], but changes nothing without a `family`.
+pub(super) async fn probe_positions(
+    broker: &Broker,
+    stream: &StreamView,
+    accesses: &[ShardAccess],
+    source: u64,
+    family: Option<&SourceFamily>,
+) -> Result<Vec<u64>, SourceError> {
     let stamp = SourceStamp {
         source,
         from: PROBE_POSITION,
@@ -108,7 +127,7 @@ pub(super) async fn positions(
         .map(|shard| (shard, Bytes::new(), stamp, None))
         .collect();
     let instructions = Instructions {
-        source_family: Some(family.clone()),
+        source_family: family.cloned(),
         ..Instructions::default()
     };
     let answers = submit(broker, stream, accesses, asked, Some(&instructions)).await?;
@@ -177,8 +196,7 @@ pub(super) async fn store(
         let original = part
             .sequences
             .first()
-            .zip(part.time_us)
-            .map(|(&sequence, time_us)| OriginalPosition { sequence, time_us });
+            .and_then(|first| original(stream, *first, part.time_us));
         (part.shard, part.batch.clone(), stamp, original)
     };
     let items: Vec<Write> = gathered.iter().map(item).collect();
@@ -220,10 +238,7 @@ async fn store_individually(
             sequence + 1
         };
         let stamp = SourceStamp { source, from, upto };
-        let original = part.time_us.map(|time_us| OriginalPosition {
-            sequence: *sequence,
-            time_us,
-        });
+        let original = original(stream, *sequence, part.time_us);
         for batch in [single, Bytes::new()] {
             let is_message = !batch.is_empty();
             let stored = submit_all(broker, stream, accesses, &[(part.shard, batch, stamp, original)]).await?;

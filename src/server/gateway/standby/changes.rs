@@ -32,7 +32,6 @@ impl Gateway {
         wanted: &[pb::ConsumerRecord],
         report: &pb::FollowFrame,
     ) -> Result<bool, LinkError> {
-        // An earlier release reports only the consumers of an interest stream.
         let Some(theirs) = &report.interest else {
             return Ok(true);
         };
@@ -122,7 +121,7 @@ impl Gateway {
             return Err("its mirror has not applied the change; `mainstem region status` there shows why".into());
         }
         // Acks do not wait for the subjects themselves, because a conflict in the standby would stop the stream.
-        let has_subjects = report.subjects.is_empty() || edits().any(|edit| edit.spec.subjects == report.subjects);
+        let has_subjects = edits().any(|edit| edit.spec.subjects == report.subjects);
         if !has_subjects && matches!(need, StandbyNeed::Settings | StandbyNeed::Everything) {
             return Err("its mirror has other subjects; check whether another stream there has one of them".into());
         }

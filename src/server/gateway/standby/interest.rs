@@ -34,11 +34,8 @@ pub(super) fn is_retained(own: &pb::ConsumerRecord, theirs: &pb::ConsumerSummary
         return true;
     }
     let Some(spec) = &own.spec else { return false };
-    match theirs.namesakes.iter().find(|namesake| namesake.name == spec.name) {
-        Some(namesake) => retains_as_much(namesake, spec),
-        // An earlier release reports only the name.
-        None => theirs.conflicts.contains(&spec.name),
-    }
+    let namesake = theirs.namesakes.iter().find(|namesake| namesake.name == spec.name);
+    namesake.is_some_and(|namesake| retains_as_much(namesake, spec))
 }
 
 /// The consumers of an interest stream whose current settings the standby is missing.

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use mainstem_protocol::feature::Feature;
 use tokio::time::timeout;
 
 use super::settings::has_settings;
+use super::steps::{self, Level, Step};
 use super::{LAG_LIMIT, confirmed_by, reports_request};
 use crate::Gateway;
 use crate::broker::ShardAccess;
@@ -25,13 +25,8 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 const CONCURRENT_STEPS_MAX: usize = 64;
 
-enum Step {
-    Raise(String),
-    Restore,
-    ReadmitStandby,
-    SwitchStandby,
-    CancelSwitch,
-    AnnounceStandby,
+enum Work {
+    Durability(Step),
     DiscardAside,
     StartTiering,
 }
@@ -58,7 +53,7 @@ impl Gateway {
         }
     }
 
-    fn pending_steps(&self) -> Vec<(Arc<StreamView>, Step)> {
+    fn pending_steps(&self) -> Vec<(Arc<StreamView>, Work)> {
         let (view, required) = (self.local.control.view(), RequiredStandbys::of(&self.local.record()));
         let mut streams = if required.is_empty() {
             view.streams_with_standby()
@@ -68,29 +63,10 @@ impl Gateway {
         streams.retain(|stream| is_shared(stream) && stream.rescued_revision == 0);
         let mut steps = Vec::new();
         for stream in streams {
-            if stream.is_replacing_lost_standby() && self.is_up(&stream.spec.standby) {
-                steps.push((stream.clone(), Step::ReadmitStandby));
-            }
             let standby = required.get(&stream.spec.namespace, &stream.spec.name);
-            match stream.standby_change.next.as_str() {
-                "" => {}
-                next if standby.is_some_and(|required| required != next) => {
-                    steps.push((stream.clone(), Step::CancelSwitch))
-                }
-                _ => steps.push((stream.clone(), Step::SwitchStandby)),
-            }
-            if !stream.standby_change.former.is_empty() {
-                steps.push((stream.clone(), Step::AnnounceStandby));
-            }
-            match standby.filter(|_| !stream.spec.is_mirrored() && stream.written_elsewhere().is_none()) {
-                Some(standby) => steps.push((stream, Step::Raise(standby.to_owned()))),
-                // An unannounced standby confirms nothing, and with the level in force only the former one can permit the
-                // announcement.
-                None if stream.is_lowered() && stream.standby_change.former.is_empty() => {
-                    steps.push((stream, Step::Restore))
-                }
-                None => {}
-            }
+            let is_standby_up = self.is_up(&stream.spec.standby);
+            let next = steps::steps(Level::of(&stream), &stream.standby_change, standby, is_standby_up);
+            steps.extend(next.into_iter().map(|step| (stream.clone(), Work::Durability(step))));
         }
         // The local policy for a region also covers the streams that are created here while that region has failed over.
         let record = self.local.record();
@@ -107,13 +83,13 @@ impl Gateway {
                 let spec = &stream.spec;
                 if !spec.is_mirrored() && stream.rescued_revision == 0 && selector.matches(&spec.namespace, &spec.name)
                 {
-                    steps.push((stream, Step::Raise(link.cluster.clone())));
+                    steps.push((stream, Work::Durability(Step::Raise(link.cluster.clone()))));
                 }
             }
         }
         for stream in view.copies() {
             if is_shared(&stream) && stream.awaits_tier() && record.tier.is_some() {
-                steps.push((stream.clone(), Step::StartTiering));
+                steps.push((stream.clone(), Work::StartTiering));
             }
             if is_shared(&stream)
                 && stream
@@ -121,28 +97,28 @@ impl Gateway {
                     .as_ref()
                     .is_some_and(|copy| !copy.discard_aside_at.is_empty())
             {
-                steps.push((stream, Step::DiscardAside));
+                steps.push((stream, Work::DiscardAside));
             }
         }
         steps
     }
 
-    async fn run_step(&self, stream: Arc<StreamView>, step: Step) {
-        let result = match step {
-            Step::Raise(standby) => self.raise(&stream, standby).await,
-            Step::Restore => self.restore(&stream).await,
-            Step::ReadmitStandby => self.readmit_standby(&stream).await,
-            Step::SwitchStandby => self.switch_standby(&stream).await,
-            Step::CancelSwitch => self.cancel_switch(&stream).await,
-            Step::AnnounceStandby => self.announce_standby(&stream).await,
-            Step::StartTiering => self
+    async fn run_step(&self, stream: Arc<StreamView>, work: Work) {
+        let result = match work {
+            Work::Durability(Step::Raise(standby)) => self.raise(&stream, standby).await,
+            Work::Durability(Step::Restore) => self.restore(&stream).await,
+            Work::Durability(Step::ReadmitStandby) => self.readmit_standby(&stream).await,
+            Work::Durability(Step::SwitchStandby) => self.switch_standby(&stream).await,
+            Work::Durability(Step::CancelSwitch) => self.cancel_switch(&stream).await,
+            Work::Durability(Step::AnnounceStandby) => self.announce_standby(&stream).await,
+            Work::StartTiering => self
                 .local
                 .control
                 .streams()
                 .apply_inherited(&stream)
                 .await
                 .map_err(Into::into),
-            Step::DiscardAside => self.discard_aside(&stream).await,
+            Work::DiscardAside => self.discard_aside(&stream).await,
         };
         if let Err(error) = result {
             tracing::debug!(stream = %stream.spec.name, %error, "cannot maintain mirrored durability; retrying");
@@ -272,19 +248,17 @@ impl Gateway {
         }
         self.check_report(stream, StandbyNeed::Role).await?;
         self.check_caught_up(stream, &stream.spec.standby).await?;
-        let has_steps = Feature::StandbyChanges.is_active(self.local.control.view().feature_level());
-        let is_unverified = is_first_step && has_steps;
         let update = pb::UpdateStream {
             restore_durability: true,
-            standby_change: has_steps.then(|| pb::StandbyChange {
-                is_unverified,
+            standby_change: Some(pb::StandbyChange {
+                is_unverified: is_first_step,
                 ..stream.standby_change.clone()
             }),
             ..Default::default()
         };
         let origin = on_behalf_of(&stream.spec.standby);
         self.local.control.streams().amend(stream, update, origin).await?;
-        if !is_unverified {
+        if !is_first_step {
             tracing::info!(stream = %stream.spec.name, standby = stream.spec.standby, "mirrored durability is in force");
         }
         Ok(())

@@ -6,6 +6,7 @@ pub(super) mod interest;
 mod maintenance;
 pub(super) mod report;
 pub(super) mod settings;
+mod steps;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,9 +37,13 @@ pub fn confirmed_by(frame: pb::FollowFrame, stream: &StreamView, epochs: &Epochs
         return Sequence::FIRST;
     }
     let theirs = Sequence::new(frame.complete_tail).max(Sequence::FIRST);
-    epochs
-        .common(tail, &Epochs::of(frame.epochs), theirs)
-        .unwrap_or(Sequence::FIRST)
+    let common = epochs.common(tail, &Epochs::of(frame.epochs), theirs);
+    let confirmed = common.unwrap_or(Sequence::FIRST);
+    debug_assert!(
+        confirmed <= theirs.min(tail),
+        "a confirmation exceeds the tail of a copy"
+    );
+    confirmed
 }
 
 fn reports_request(stream: &StreamView, shard: u32) -> pb::FollowRequest {
@@ -46,7 +51,6 @@ fn reports_request(stream: &StreamView, shard: u32) -> pb::FollowRequest {
         stream_id: stream.id.to_string(),
         shard,
         confirmations: true,
-        // An earlier release then sends no messages.
         probe: true,
         ..pb::FollowRequest::default()
     }
@@ -188,7 +192,6 @@ impl Gateway {
         };
         let mut reports = self.links.open_feed(&stream.spec.standby, request).await?;
         while !missing.is_empty() {
-            // An earlier release reports only the consumers of an interest stream.
             let Some(theirs) = reports.next().await?.interest else {
                 break;
             };

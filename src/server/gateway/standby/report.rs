@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{BoxStream, try_unfold};
-use mainstem_protocol::feature::Feature;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -131,10 +130,8 @@ impl Reporter {
         report.epochs = local.broker.mirroring().epochs_of(&access).await?.stored().to_vec();
         if self.wants_consumers || stream.spec.retention() == v1::RetentionPolicy::Interest {
             let mut interest = self.interest(&stream, &access).await?;
-            if Feature::CompleteCopies.is_active(level) {
-                // A local consumer can change, so it must not count if the mirror can store the original.
-                interest.conflicts = interest.namesakes.iter().map(|spec| spec.name.clone()).collect();
-            }
+            // A local consumer can change, so it must not count if the mirror can store the original.
+            interest.conflicts = interest.namesakes.iter().map(|spec| spec.name.clone()).collect();
             report.interest = Some(interest);
         }
         Ok(report)

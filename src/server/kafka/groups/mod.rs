@@ -49,6 +49,7 @@ pub struct Loaded(parking_lot::Mutex<HashMap<String, Weak<Slot>>>);
 
 struct Slot {
     kafka: Arc<Kafka>,
+    namespace: String,
     id: String,
     subject: String,
     /// The group, and the term in which it was loaded. It is `None` whenever the store may have another state.
@@ -94,6 +95,13 @@ impl Slot {
         let result = change(&mut group);
         if std::mem::take(&mut group.is_dirty) {
             self.changes.send_replace(());
+            group.record_partitions(|topic| {
+                let stream = self
+                    .kafka
+                    .service
+                    .stream_for_name(&self.namespace, &stream_name(topic))?;
+                Some(stream.shards.len() as u32)
+            });
             group.revision = store::save(&self.kafka.service, &self.subject, &group)
                 .boxed()
                 .await
@@ -193,6 +201,7 @@ impl Request<'_> {
         }
         let slot = Arc::new(Slot {
             kafka: self.kafka.clone(),
+            namespace: self.namespace.to_owned(),
             id: id.to_owned(),
             subject: subject.clone(),
             state: Mutex::default(),

@@ -16,9 +16,10 @@ use kafka_protocol::messages::{
 
 use super::index::Purpose;
 use super::state::{CONSUMER, Caller, topics_of};
-use super::{CHANGE, check_id};
+use super::{CHANGE, check_id, store};
 use crate::error::{Code, Error, Result, code};
 use crate::message::sequence_of;
+use crate::model::Sequence;
 use crate::request::{Request, distinct, each, partition, text};
 use crate::service::kafka::GroupOffsets;
 use crate::wire::internal as pb;
@@ -153,7 +154,8 @@ impl<'a> Request<'a> {
                     .into_iter()
                     .for_each(|(name, indexes)| merged.entry(name).or_default().extend(indexes));
                 return Ok(each(Vec::from_iter(merged), |(name, indexes)| async move {
-                    fetch_topic(&self.offsets(&name, id, false).await, name, indexes).await
+                    self.fetch_topic(id, &self.offsets(&name, id, false).await, name, indexes)
+                        .await
                 })
                 .await);
             }
@@ -163,7 +165,9 @@ impl<'a> Request<'a> {
                     text(topic_name(&offsets.stream().spec)),
                     offsets.stream().shards.len() as i32,
                 );
-                let mut topic = fetch_topic(&Ok(Some(offsets)), name, (0..count).collect()).await;
+                let mut topic = self
+                    .fetch_topic(id, &Ok(Some(offsets)), name, (0..count).collect())
+                    .await;
                 topic
                     .partitions
                     .retain(|found| found.committed_offset >= 0 || found.error_code != 0);
@@ -244,28 +248,68 @@ impl<'a> Request<'a> {
         })
         .await
     }
-}
 
-async fn fetch_topic(
-    offsets: &Result<Option<GroupOffsets<'_>>>,
-    name: TopicName,
-    indexes: Vec<i32>,
-) -> OffsetFetchResponseTopics {
-    let partitions = each(distinct(indexes, Clone::clone), |index| async move {
-        let found = unless_deleted(match offsets {
-            Ok(Some(offsets)) => offsets.get(index as u32).await.map_err(Error::from),
-            Ok(None) => Ok(None),
-            Err(error) => Err(error.clone()),
+    async fn fetch_topic(
+        &self,
+        group: &str,
+        offsets: &Result<Option<GroupOffsets<'_>>>,
+        name: TopicName,
+        indexes: Vec<i32>,
+    ) -> OffsetFetchResponseTopics {
+        let topic = &name;
+        let partitions = each(distinct(indexes, Clone::clone), |index| async move {
+            let found = unless_deleted(match offsets {
+                Ok(offsets) => self.resume_offset(group, offsets.as_ref(), topic, index as u32).await,
+                Err(error) => Err(error.clone()),
+            });
+            let partition = OffsetFetchResponsePartitions::default()
+                .with_partition_index(index)
+                .with_error_code(code(&found));
+            let found = found.ok().flatten().unwrap_or_default();
+            partition
+                .with_committed_offset(found.next.wrapping_sub(1) as i64)
+                .with_metadata(Some(found.metadata.into()))
         });
-        let partition = OffsetFetchResponsePartitions::default()
-            .with_partition_index(index)
-            .with_error_code(code(&found));
-        let found = found.ok().flatten().unwrap_or_default();
-        partition
-            .with_committed_offset(found.next.wrapping_sub(1) as i64)
-            .with_metadata(Some(found.metadata.into()))
-    });
-    OffsetFetchResponseTopics::default()
-        .with_name(name)
-        .with_partitions(partitions.await)
+        let partitions = partitions.await;
+        OffsetFetchResponseTopics::default()
+            .with_name(name)
+            .with_partitions(partitions)
+    }
+
+    /// Returns the offset at which a group resumes a partition.
+    async fn resume_offset(
+        &self,
+        group: &str,
+        offsets: Option<&GroupOffsets<'_>>,
+        topic: &str,
+        shard: u32,
+    ) -> Result<Option<pb::CommittedOffset>> {
+        if let Some(offsets) = offsets
+            && let Some(mut committed) = offsets.get(shard).await?
+        {
+            // An offset after the last record would make the group's lag negative.
+            let (read, next) = (&self.service.read, Sequence::new(committed.next));
+            committed.next = read
+                .equivalent_position(self.context, offsets.stream(), shard, next)
+                .await?
+                .get();
+            return Ok(Some(committed));
+        }
+        let stream = self.topic(topic).await?;
+        if !(stream.spec.original_shards()..stream.spec.shards).contains(&shard) {
+            return Ok(None);
+        }
+        // With `auto.offset.reset=latest`, a running group would skip the first records of an added partition.
+        let (_, record) = store::load(self.service, &store::subject(self.namespace, group))
+            .await
+            .map_err(|error| Error::new(Code::CoordinatorLoadInProgress, error.message))?;
+        let is_added = record
+            .initial_partitions
+            .get(topic)
+            .is_some_and(|count| shard >= *count);
+        Ok(is_added.then(|| pb::CommittedOffset {
+            next: stream.spec.first_sequence.max(1),
+            ..Default::default()
+        }))
+    }
 }

@@ -83,6 +83,17 @@ impl Group {
         }
     }
 
+    /// Records the number of partitions of each newly subscribed topic, and forgets the topics without a subscriber.
+    pub fn record_partitions(&mut self, count: impl Fn(&str) -> Option<u32>) {
+        let record = &mut self.record;
+        let topics = HashSet::<&str>::from_iter(record.members.values().flat_map(topics_of));
+        let initial = |topic: &str| {
+            let known = record.initial_partitions.get(topic).copied();
+            Some((topic.to_owned(), known.or_else(|| count(topic))?))
+        };
+        record.initial_partitions = topics.into_iter().filter_map(initial).collect();
+    }
+
     pub fn is_unused(&self) -> bool {
         self.record.members.is_empty() && self.offered.is_empty()
     }

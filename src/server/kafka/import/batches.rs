@@ -29,6 +29,13 @@ fn visit(encoded: &[u8], mut each: impl FnMut(&Batch<'_>, u64, &Record<'_>) -> R
     })
 }
 
+/// Returns the sequence at which the first batch starts, or else the last sequence of the range.
+pub fn first_sequence(records: &v1::KafkaRecords) -> u64 {
+    let first = records.batches.first().and_then(|batch| batch.first_chunk());
+    let first = first.map_or(u64::MAX, |offset| u64::from_be_bytes(*offset).saturating_add(1));
+    first.min(records.end_offset)
+}
+
 fn at(offset: u64, error: &Error) -> Error {
     Error::new(error.code, format!("offset {offset}: {}", error.message))
 }

@@ -6,8 +6,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
-
 use self::batches::Fingerprint;
 pub use self::batches::convert;
 use crate::base::blocking::run_blocking;
@@ -29,14 +27,8 @@ fn invalid(why: impl ToString) -> ServiceError {
     ServiceError::new(reason::BAD_REQUEST, why.to_string())
 }
 
-fn admit(service: &Service, context: &RequestContext, namespace: &str, name: &str) -> Result<(), ServiceError> {
-    context.require(Permission::stream(v1::Action::Manage, namespace, name))?;
-    if Feature::KafkaImport.is_active(service.feature_level()) {
-        return Ok(());
-    }
-    Err(invalid(
-        "`import kafka` needs cluster version 6; see `mainstem cluster upgrade`",
-    ))
+fn admit(context: &RequestContext, namespace: &str, name: &str) -> Result<(), ServiceError> {
+    context.require(Permission::stream(v1::Action::Manage, namespace, name))
 }
 
 /// Returns the spec for a topic, and every obstacle to its import.
@@ -47,14 +39,13 @@ pub async fn convert_topic(
     request: v1::ConvertKafkaTopicRequest,
 ) -> Result<v1::ConvertKafkaTopicResponse, ServiceError> {
     let mut base = topic_spec(&request.namespace, &request.topic, request.partitions);
-    admit(service, context, &request.namespace, &base.name)?;
+    admit(context, &request.namespace, &base.name)?;
     let mut problems = Vec::new();
     let factor = set_factor(service, &mut base, request.replication_factor.into());
     problems.extend(factor.err().map(|error| error.message));
     let base = spec::normalise(&base).map_err(invalid)?;
     let defaults = Context {
         default_retention: KAFKA_RETENTION,
-        feature_level: service.feature_level(),
     };
     let mut config = TopicConfig::new(&base, defaults);
     let own = request.settings.iter().map(|setting| (setting, true));
@@ -74,7 +65,7 @@ pub async fn convert_topic(
         }
     }
     let mut spec = config.apply(base).map_err(|error| invalid(error.message))?;
-    spec.compact_by_key = spec.compact_after_us.is_some() && service.streams.can_compact_by_key();
+    spec.compact_by_key = spec.compact_after_us.is_some();
     let groups = request.groups.iter().map(|group| group_spec(&spec, group));
     problems.extend(groups.filter_map(Result::err).map(|error| error.message));
     let nothing = Imported::Consumers(Vec::new());
@@ -102,7 +93,7 @@ pub async fn store(
     context: &RequestContext,
     request: v1::ImportKafkaRequest,
 ) -> Result<v1::ImportKafkaResponse, ServiceError> {
-    admit(service, context, &request.namespace, &request.name)?;
+    admit(context, &request.namespace, &request.name)?;
     let content = request.content.ok_or_else(|| invalid("the request has no content"))?;
     if let Some(spec) = request.dry_run {
         let Content::Records(records) = content else {
@@ -133,6 +124,13 @@ pub async fn store(
             let checkpoints = groups.map(|group| checkpoint(&target, request.partition, group));
             vec![replace_consumers(&checkpoints.collect::<Result<Vec<_>, _>>()?)]
         }
+        Content::ExpectedGroups(all) => {
+            return Ok(v1::ImportKafkaResponse {
+                end_offset: target.tail - 1,
+                problems: missing_commits(service, context, &target, request.partition, all).await?,
+                ..Default::default()
+            });
+        }
     };
     let stored = service
         .backups
@@ -144,6 +142,34 @@ pub async fn store(
         leader_epoch,
         ..Default::default()
     })
+}
+
+/// Describes the `expected` offsets that their groups have not reached.
+async fn missing_commits(
+    service: &Service,
+    context: &RequestContext,
+    target: &ImportTarget,
+    partition: u32,
+    expected: v1::KafkaGroups,
+) -> Result<Vec<String>, ServiceError> {
+    let mut problems = Vec::new();
+    for v1::KafkaGroupOffset { group, offset, .. } in expected.groups {
+        let Some(offset) = offset else { continue };
+        let found = service.consumers.group_offsets(context, &target.stream, &group, false);
+        let committed = match found.await? {
+            Some(offsets) => offsets.get(partition).await?,
+            None => None,
+        };
+        let own = match committed.map(|committed| committed.next.saturating_sub(1)) {
+            Some(own) if own >= offset => continue,
+            Some(own) => own.to_string(),
+            None => "none".to_owned(),
+        };
+        problems.push(format!(
+            "group {group:?} has offset {offset} of partition {partition} in Kafka, but {own} here"
+        ));
+    }
+    Ok(problems)
 }
 
 /// Returns a stream that does not exist, to convert records for it.
@@ -171,13 +197,20 @@ async fn convert_records(
     }
     // Producers choose timestamps freely, so an age that counted from them could delete unread records immediately.
     let (stream, tail, now_us) = (Arc::clone(&target.stream), target.tail, target.now_us);
-    let converted = run_blocking(move || convert(&stream, &records, tail, now_us)).await;
+    // An empty shard passes a gap by raising its floor, at a cost that does not depend on the gap's size.
+    let start = if target.floor() == tail {
+        batches::first_sequence(&records).max(tail)
+    } else {
+        tail
+    };
+    let converted = run_blocking(move || convert(&stream, &records, start, now_us)).await;
     let converted = converted.map_err(|_| ServiceError::stopping())?;
     let converted = converted.map_err(|error| invalid(error.message))?;
-    let mut pieces = vec![Piece::Messages(pb::PieceMessages {
+    let mut pieces = Vec::from_iter((start > tail).then(|| target.trim(start)));
+    pieces.push(Piece::Messages(pb::PieceMessages {
         batches: converted.batches,
         ..Default::default()
-    })];
+    }));
     if range.start < tail {
         let range = range.start..range.end.min(tail);
         compare_copied(service, target, range.clone(), &converted.earlier).await?;

@@ -47,8 +47,7 @@ pub(super) struct AckSubject {
 
 /// Returns one of about a million tags. It changes when the consumer is reset, and almost always when it is recreated.
 ///
-/// The last three digits are the nanoseconds of `TIME`, and the rest encodes the leading zeros. Earlier releases write
-/// and check only the nanoseconds.
+/// The last three digits are the nanoseconds of `TIME`, and the rest encodes the leading zeros.
 fn tag_of(consumer: &BoundConsumer) -> u64 {
     let instance = consumer.instance();
     let padding = 1 + instance / 999 % 999;

@@ -70,7 +70,7 @@ impl Nats {
             .iter()
             .filter(|link| link.kind == LinkKind::Route)
             .count();
-        // The count includes this node. Nodes of older releases do not subscribe, so their clients cannot be checked.
+        // The count includes this node. The clients of a node that has not subscribed cannot be checked.
         let nodes = self.bus.publish_in_cluster(&request, &mut Publisher::default());
         if nodes <= routes {
             return true;

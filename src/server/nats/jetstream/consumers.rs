@@ -275,9 +275,6 @@ impl Account<'_> {
                 "num_replicas exceeds the replicas of the stream",
             ));
         }
-        if config.priority_policy != PriorityPolicy::None {
-            self.service().delivery.require_priority_groups()?;
-        }
         if stream.spec.retention() != RetentionPolicy::WorkQueue {
             return Ok(());
         }
@@ -519,7 +516,7 @@ impl Account<'_> {
         let mut progress = Progress {
             delivered: sum(|shard| shard.delivered),
             last_sequence: first.first_undelivered.unwrap_or(first.next).saturating_sub(1),
-            remaining: sum(|shard| shard.backlog.unwrap_or(shard.tail.saturating_sub(shard.next))),
+            remaining: sum(|shard| shard.backlog.unwrap_or(shard.behind())),
             delivered_us: handles
                 .iter()
                 .filter_map(|handle| handle.progress.lock().delivered_us)

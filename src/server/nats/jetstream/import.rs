@@ -18,19 +18,9 @@ use crate::service::{Imported, ImportedConsumer, Permission, RequestContext, Ser
 use crate::wire::jetstream;
 use crate::wire::v1::{self, import_nats_request::Content, start_position::At};
 
-/// The prefix of a `stream_id` that continues with a [`DryRun`].
-const DRY_RUN: &str = "dry-run:";
 const NATS_MARKER_REASON: &str = "Nats-Marker-Reason";
 /// Maximum number of problems that one error lists.
 const PROBLEMS_MAX: usize = 10;
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct DryRun {
-    config: String,
-    replicas: u32,
-    restore_key: String,
-}
 
 /// The first sequence of a source that the stream has not copied.
 #[derive(Default, Deserialize)]
@@ -241,13 +231,13 @@ async fn check(
     service: &Service,
     context: &RequestContext,
     request: v1::ImportNatsRequest,
+    run: v1::NatsDryRun,
 ) -> Result<(), ServiceError> {
     context.require(Permission::stream(
         v1::Action::Manage,
         &request.namespace,
         &request.name,
     ))?;
-    let run: DryRun = parse(&request.stream_id.as_bytes()[DRY_RUN.len()..]).map_err(invalid)?;
     let spec = parse_config(&run.config).and_then(|parsed| to_spec(&request.namespace, parsed));
     let spec = v1::StreamSpec {
         replicas: run.replicas,
@@ -270,10 +260,10 @@ async fn check(
 pub async fn store(
     service: &Service,
     context: &RequestContext,
-    request: v1::ImportNatsRequest,
+    mut request: v1::ImportNatsRequest,
 ) -> Result<v1::RestoreShardResponse, ServiceError> {
-    if request.stream_id.starts_with(DRY_RUN) {
-        check(service, context, request).await?;
+    if let Some(run) = request.dry_run.take() {
+        check(service, context, request, run).await?;
         return Ok(v1::RestoreShardResponse::default());
     }
     let v1::ImportNatsRequest {
@@ -281,6 +271,7 @@ pub async fn store(
         name,
         stream_id,
         content,
+        ..
     } = request;
     let request = v1::RestoreShardRequest {
         namespace,

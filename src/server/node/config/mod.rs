@@ -461,7 +461,7 @@ impl Effective {
     }
 
     fn read_file(&mut self, path: &Path, home: Option<&str>, errors: &mut Vec<String>) {
-        let input = match std::fs::read_to_string(path) {
+        let input = match mainstem_protocol::text::read(path) {
             Ok(input) => input,
             Err(error) => {
                 errors.push(format!(

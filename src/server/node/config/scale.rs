@@ -40,21 +40,27 @@ fn memory_bytes(root: &Path) -> Option<u64> {
     let mut bytes = total.split_whitespace().next()?.parse::<u64>().ok()? << 10;
     for line in read_to_string(root.join("proc/self/cgroup")).ok()?.lines() {
         let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
-        let (mount, file) = match controllers {
-            "" => ("sys/fs/cgroup", "memory.max"),
-            "memory" => ("sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+        // Above `memory.high`, the kernel throttles the process.
+        let (mount, files) = match controllers {
+            "" => ("sys/fs/cgroup", ["memory.max", "memory.high"]),
+            "memory" => ("sys/fs/cgroup/memory", ["memory.limit_in_bytes", "memory.stat"]),
             _ => continue,
         };
-        let limit_of = |group| {
-            read_to_string(root.join(mount).join(group).join(file))
-                .ok()?
-                .trim()
-                .parse()
-                .ok()
-        };
-        bytes = Path::new(group).ancestors().filter_map(limit_of).fold(bytes, u64::min);
+        for group in Path::new(group).ancestors() {
+            let limits = files.map(|file| limit_in(&root.join(mount).join(group).join(file)));
+            bytes = limits.into_iter().flatten().fold(bytes, u64::min);
+        }
     }
     Some(bytes)
+}
+
+/// Reads a file that holds one limit, or `memory.stat`. That file has the lowest limit of all parents, including those that a
+/// container cannot see.
+fn limit_in(file: &Path) -> Option<u64> {
+    read_to_string(file).ok()?.lines().find_map(|line| {
+        let value = line.strip_prefix("hierarchical_memory_limit ").unwrap_or(line);
+        value.trim().parse().ok()
+    })
 }
 
 impl Effective {
@@ -99,7 +105,12 @@ mod tests {
         assert_eq!(memory_bytes(root.path()), Some(64 << 10));
         write("sys/fs/cgroup/slice/memory.max", "4096\n");
         assert_eq!(memory_bytes(root.path()), Some(4_096));
+        write("sys/fs/cgroup/slice/unit/memory.high", "2048\n");
+        assert_eq!(memory_bytes(root.path()), Some(2_048));
         write("sys/fs/cgroup/memory/memory.limit_in_bytes", "1024\n");
         assert_eq!(memory_bytes(root.path()), Some(1_024));
+        let stat = "cache 1\nhierarchical_memory_limit 512\nhierarchical_memsw_limit 256\n";
+        write("sys/fs/cgroup/memory/memory.stat", stat);
+        assert_eq!(memory_bytes(root.path()), Some(512));
     }
 }

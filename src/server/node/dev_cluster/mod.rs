@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join_all, select_all};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
 use self::banner::banner;
@@ -285,7 +286,7 @@ fn copy_token(first: &Path, dir: &Path) -> std::io::Result<()> {
         return Ok(());
     }
     std::fs::create_dir_all(dir)?;
-    Secret::Token.store(dir, std::fs::read_to_string(token)?.trim())
+    Secret::Token.store(dir, mainstem_protocol::text::read(&token)?.trim())
 }
 
 /// Saves the nodes' addresses, so that they find each other after a restart.
@@ -465,18 +466,15 @@ impl Member {
 }
 
 /// Makes the child receive SIGTERM when this process exits, even if this process is killed.
-// There is no safe wrapper in `std`.
 #[allow(unsafe_code)]
 fn terminate_with_parent(command: &mut Command) {
-    let parent = std::process::id();
+    let parent = rustix::process::getpid();
     // SAFETY: the closure only makes two system calls, which are async-signal-safe.
     unsafe {
         command.pre_exec(move || {
-            if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM) != 0 {
-                return Err(std::io::Error::last_os_error());
-            }
-            // The parent may have exited before `prctl` took effect.
-            if libc::getppid() as u32 != parent {
+            rustix::process::set_parent_process_death_signal(Some(Signal::TERM))?;
+            // The parent may have exited before that call took effect.
+            if rustix::process::getppid() != Some(parent) {
                 return Err(std::io::Error::other("the parent process has exited"));
             }
             Ok(())
@@ -531,14 +529,11 @@ async fn supervise(args: &DevArgs, mut members: Vec<Member>, dir: &Path, kept: b
 }
 
 /// Sends SIGTERM to every node and waits. Dropping the handles then kills any node that is still running.
-// There is no safe wrapper in `std`.
-#[allow(unsafe_code)]
 async fn stop(members: Vec<Member>) {
     let waits = members.into_iter().filter_map(|member| {
         let mut child = member.child?;
-        let pid = i32::try_from(child.id()?).ok()?;
-        // SAFETY: `kill` takes no pointers. The child has not been reaped, so its pid is not reused.
-        unsafe { libc::kill(pid, libc::SIGTERM) };
+        // The child has not been reaped, so its pid is not reused.
+        let _ = kill_process(Pid::from_raw(child.id()?.try_into().ok()?)?, Signal::TERM);
         Some(async move {
             if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
                 let name = member.name;

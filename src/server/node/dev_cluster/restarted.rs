@@ -5,6 +5,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use super::{Member, POLL_INTERVAL, STOP_TIMEOUT};
 use crate::terminal::print_error;
 
@@ -21,12 +23,11 @@ impl RestartedNode {
         has_ports_file(self.pid, &self.ports_file)
     }
 
-    // There is no safe wrapper in `std`.
-    #[allow(unsafe_code)]
-    fn signal(&self, signal: i32) {
-        if self.is_running() {
-            // SAFETY: `kill` takes no pointers.
-            unsafe { libc::kill(self.pid, signal) };
+    fn signal(&self, signal: Signal) {
+        if let Some(pid) = Pid::from_raw(self.pid)
+            && self.is_running()
+        {
+            let _ = kill_process(pid, signal);
         }
     }
 }
@@ -64,7 +65,7 @@ pub(super) fn find(members: &[Member]) -> Vec<RestartedNode> {
 /// Sends SIGTERM to the nodes and waits for them to exit.
 pub(super) async fn stop(revived: &[RestartedNode]) {
     for node in revived {
-        node.signal(libc::SIGTERM);
+        node.signal(Signal::TERM);
     }
     let started = Instant::now();
     while started.elapsed() < STOP_TIMEOUT && revived.iter().any(RestartedNode::is_running) {
@@ -79,6 +80,6 @@ pub(super) fn kill(revived: &[RestartedNode]) {
             "{} (process {}) did not stop; killing it",
             node.name, node.pid
         ));
-        node.signal(libc::SIGKILL);
+        node.signal(Signal::KILL);
     }
 }

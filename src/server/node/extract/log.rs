@@ -70,6 +70,7 @@ impl Unapplied {
             | Op::CheckShards(_)
             | Op::SetConsumer(_)
             | Op::RemoveConsumer(_)
+            | Op::InstallConsumers(_)
             | Op::Consume(_)
             | Op::ImportConsumers(_)
             | Op::Bundle(_)

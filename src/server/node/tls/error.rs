@@ -18,8 +18,6 @@ pub enum FileError {
         path: PathBuf,
         cause: String,
     },
-    #[error("{key}: {} is not a PEM file", path.display())]
-    NotPem { key: &'static str, path: PathBuf },
 }
 
 /// The configured certificates cannot be loaded or used. `key` is the name of the setting.

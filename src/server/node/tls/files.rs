@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use mainstem_protocol::text::Pem;
 use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -17,7 +18,7 @@ use super::fault;
 
 const ALPN_H2: &[u8] = b"h2";
 
-/// The raw contents of the certificate, key and CA files.
+/// The decoded contents of the certificate, key and CA files.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Files {
     cert: Vec<u8>,
@@ -29,33 +30,28 @@ pub struct Files {
 impl Files {
     /// Reads the files with blocking I/O.
     pub fn read(section: &TlsSection) -> Result<Self, FileError> {
-        let needed = |key: &'static str, path: &Option<PathBuf>| match path {
-            Some(path) => pem(key, path),
+        let needed = |key: &'static str, kind, path: &Option<PathBuf>| match path {
+            Some(path) => pem(key, kind, path),
             None => Err(FileError::NotSet { key }),
         };
-        let given = |key: &'static str, path: &Option<PathBuf>| path.as_ref().map(|path| pem(key, path)).transpose();
+        let given = |key: &'static str, path: &Option<PathBuf>| {
+            path.as_ref().map(|path| pem(key, Pem::Certificates, path)).transpose()
+        };
         Ok(Self {
-            cert: needed("tls.cert", &section.cert)?,
-            key: needed("tls.key", &section.key)?,
+            cert: needed("tls.cert", Pem::Certificates, &section.cert)?,
+            key: needed("tls.key", Pem::PrivateKey, &section.key)?,
             client_ca: given("tls.client_ca", &section.client_ca)?,
             peer_ca: given("tls.peer_ca", &section.peer_ca)?,
         })
     }
 }
 
-fn pem(key: &'static str, path: &Path) -> Result<Vec<u8>, FileError> {
-    let pem = std::fs::read(path).map_err(|error| FileError::Unreadable {
+fn pem(key: &'static str, kind: Pem, path: &Path) -> Result<Vec<u8>, FileError> {
+    kind.read(path).map(Vec::from).map_err(|error| FileError::Unreadable {
         key,
         path: path.to_owned(),
         cause: error.to_string(),
-    })?;
-    if !pem.windows(11).any(|window| window == b"-----BEGIN ") {
-        return Err(FileError::NotPem {
-            key,
-            path: path.to_owned(),
-        });
-    }
-    Ok(pem)
+    })
 }
 
 fn certificates(key: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {

@@ -94,6 +94,18 @@ async fn call(calling: &Arc<Certificates>, called: &Arc<Certificates>) -> (Resul
     tokio::join!(ask, answer)
 }
 
+#[tokio::test]
+async fn files_may_have_a_byte_order_mark() {
+    let authority = Authority::new("ca");
+    let (dir, plain) = node(&authority, &[&authority], fine);
+    for name in ["cert", "key", "ca"] {
+        let path = dir.path().join(name);
+        std::fs::write(&path, format!("\u{feff}{}", std::fs::read_to_string(&path).unwrap())).unwrap();
+    }
+    let marked = Certificates::load(&section(dir.path())).unwrap().unwrap();
+    assert_eq!(call(&marked, &plain).await, (Ok(()), Ok(())));
+}
+
 fn fine(_: &mut CertificateParams) {}
 
 fn expired(params: &mut CertificateParams) {

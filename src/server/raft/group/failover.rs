@@ -13,13 +13,11 @@
 
 use std::time::{Duration, Instant};
 
-use futures_util::FutureExt as _;
-use openraft::raft::{TransferLeaderRequest, VoteRequest};
+use openraft::raft::TransferLeaderRequest;
 
 use super::Group;
 use super::membership::members_of;
 use crate::model::ReplicaId;
-use crate::transport::VOTE_DELAY;
 use crate::types::Vote;
 
 /// Delay between detecting the leader's exit and the first election attempt, so that the other followers can detect the
@@ -34,54 +32,21 @@ const TURN_INTERVAL: Duration = Duration::from_millis(40);
 const ATTEMPTS: usize = 5;
 /// A placeholder ID that no replica has.
 const NO_REPLICA: u64 = 0;
-/// A leadership transfer has failed if the old leader has not seen a new term after this time.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State of a replica's leadership transfers.
 #[derive(Debug, Default)]
 pub(crate) struct TransferState {
     /// When a transfer was last requested.
     pub requested_at: Option<Instant>,
-    /// The leader's Raft vote (its term and ID) and the time at which the current leadership transfer started.
-    started: Option<(Vote, Instant)>,
-}
-
-impl TransferState {
-    /// Records the start of a transfer. Repeating a transfer in the same term does not extend its timeout.
-    pub fn begin(&mut self, vote: Vote) {
-        let earlier = self.started.filter(|(earlier, _)| *earlier == vote);
-        self.started = earlier.or(Some((vote, Instant::now())));
-    }
+    /// The Raft vote (term and ID) with which this replica last started a transfer.
+    pub started: Option<Vote>,
 }
 
 impl Group {
     /// Returns whether this replica has started a leadership transfer, and has not recorded a later term.
     pub(crate) fn is_transferring(&self) -> bool {
         let started = self.transfer.lock().started;
-        started.is_some_and(|(vote, _)| self.metrics().vote == vote)
-    }
-
-    /// Ends the term of a leader whose leadership transfer has timed out.
-    ///
-    /// During a transfer, openraft lets the leader neither accept proposals nor start an election, and the target's
-    /// vote request may never arrive. Voting for [`NO_REPLICA`] in the next term makes the leader a follower, and a
-    /// normal election follows.
-    pub(crate) fn abort_stalled_transfer(&self) {
-        let Some((former, at)) = self.transfer.lock().started else {
-            return;
-        };
-        if self.metrics().vote != former {
-            self.transfer.lock().started.take_if(|(vote, _)| *vote == former);
-        } else if at.elapsed() >= TRANSFER_TIMEOUT {
-            let request = VoteRequest {
-                vote: Vote::new(former.leader_id.term + 1, NO_REPLICA),
-                last_log_id: self.log().last(),
-                leadership_transfer: true,
-            };
-            // Do not wait for the response, which needs a disk write. If the request was not queued, the next check
-            // retries.
-            drop(self.raft().vote(request).now_or_never());
-        }
+        started.is_some_and(|vote| self.metrics().vote == vote)
     }
 }
 
@@ -93,9 +58,6 @@ pub(crate) async fn replace_dead_leader(group: Group, dead: ReplicaId) {
         return;
     }
     let former = metrics.vote;
-    // Wait before dropping the lease. If the leader is in fact alive and runs an earlier release, it may still be
-    // serving reads based on this replica's last response.
-    tokio::time::sleep(VOTE_DELAY).await;
     *group.idle.contact.lock() = None;
     // A transfer request makes openraft drop the leader's lease. The request names no replica, so it starts no
     // election.

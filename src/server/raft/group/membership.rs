@@ -154,7 +154,7 @@ pub(crate) fn members_of(metrics: &Metrics) -> Members {
     let inner = membership.membership();
     Members {
         voters: inner.voter_ids().map(ReplicaId::new).collect(),
-        learners: inner.learner_ids().map(ReplicaId::new).collect(),
+        learners: inner.non_write_voter_ids().map(ReplicaId::new).collect(),
         joint: inner.get_joint_config().len() > 1,
         committed: metrics.committed_membership_config.log_id() == membership.log_id(),
         index: LogIndex::new(membership.log_id().as_ref().map_or(0, |id| id.index)),
@@ -299,11 +299,11 @@ impl Group {
                 let slowest = matched.map(|(_, m)| m.map_or(0, |m| m.index)).min();
                 slowest.map_or(PeerProgress::None, PeerProgress::Behind)
             }
-            Some(_) | None => match self.hold.leader_hints() {
-                Some(hints) => hints.needed_after.map_or(PeerProgress::Unknown, PeerProgress::Behind),
-                // No heartbeat has arrived since startup, so any replica may be behind.
-                None => PeerProgress::Behind(0),
-            },
+            Some(_) | None => {
+                // Until the first heartbeat arrives, any replica may be behind.
+                let needed_after = self.hold.leader_hints().and_then(|hints| hints.needed_after);
+                PeerProgress::Behind(needed_after.unwrap_or(0))
+            }
         }
     }
 
@@ -593,7 +593,7 @@ impl Group {
             group: self.id,
             reason: e.to_string(),
         };
-        self.transfer.lock().begin(metrics.vote);
+        self.transfer.lock().started = Some(metrics.vote);
         self.raft()
             .trigger()
             .transfer_leader(to.get())

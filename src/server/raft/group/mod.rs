@@ -231,13 +231,11 @@ pub struct GroupInner {
     pub(super) leader: watch::Sender<LeaderView>,
 }
 
-/// Builds the openraft configuration. Automatic snapshots and purges are off, because [`Groups`](crate::Groups)
+/// Builds the openraft configuration. Automatic heartbeats, snapshots and purges are off, because [`Groups`](crate::Groups)
 /// triggers them.
 ///
-/// On a node with peers, a leader that restarts must win an election in a new term. The leader may have lost the end of
-/// its log, because entries can be committed by the followers' fsyncs alone. If it resumed its old term, it would write
-/// different entries under the same log IDs. It would also rely on its stored commit index, which is not fsynced and
-/// may be too low. See `docs/internals/replication.md`.
+/// A former leader campaigns as soon as it restarts only on a node without peers. That campaign has no pre-vote, so it would
+/// depose a successor.
 fn raft_config(group: GroupId, timings: RaftTimings, peers: bool) -> Config {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Config {
@@ -250,8 +248,9 @@ fn raft_config(group: GroupId, timings: RaftTimings, peers: bool) -> Config {
         max_in_snapshot_log_to_keep: 0,
         purge_batch_size: 1,
         api_channel_size: Some(1_024),
-        api_batch_capacity: 256,
+        api_batch_capacity: Some(256),
         state_machine_channel_size: Some(256),
+        enable_tick: false,
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(!peers),
         ..Config::default()
@@ -497,7 +496,6 @@ impl Group {
     }
 
     async fn confirm_leadership(&self) -> Result<LogIndex, BarrierError> {
-        self.appends.barriers.increment();
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(LogIndex::new(read.log_id().index)),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => Err(BarrierError::NotLeader {

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use mainstem_protocol::feature::Feature;
-
 use super::GroupLog;
 use crate::model::LogIndex;
 use crate::storage::SyncedBody;
@@ -16,12 +14,9 @@ const FOLLOWER_SYNC_TIMEOUT: Duration = Duration::from_millis(500);
 impl GroupLog {
     /// Records the feature level of a committed entry.
     pub(crate) fn record_feature_level(&self, level: u32) {
-        // An entry of this level proves that the cluster's upgrade is finished, so the node can no longer be rolled
-        // back to a release that cannot read payload files.
-        if Feature::PayloadFiles.is_active(level) {
+        // Until the migration, the directory must stay readable for the binary that wrote it.
+        if level >= crate::machine::migrate::MIGRATED_VERSION {
             self.db.enable_payload_files();
-        }
-        if Feature::ZeroFilledWal.is_active(level) {
             self.db.enable_zero_fill();
         }
     }

@@ -33,9 +33,6 @@ impl LogRetention {
     const BURST_WINDOW: Duration = Duration::from_secs(15);
     /// Ratio of `bytes_max` to `bytes`.
     const BURST: u64 = 8;
-    /// Maximum bytes of log that a follower retains if its leader runs an older version that does not report lagging
-    /// replicas.
-    const UNREPORTED_BYTES: u64 = 4 << 20;
     /// All logs on a node together may retain at most the free disk space divided by this number.
     const SPACE_SHARE: u64 = 4;
 
@@ -76,8 +73,6 @@ impl Default for LogRetention {
 pub enum PeerProgress {
     /// No other replica needs the log.
     None,
-    /// The leader does not report the progress of the other replicas.
-    Unknown,
     /// The slowest replica has every entry up to this index.
     Behind(u64),
 }
@@ -86,10 +81,6 @@ pub enum PeerProgress {
 pub(crate) fn limit(others: PeerProgress, keep: LogRetention, history: &LagHistory, now: Instant) -> Option<u64> {
     match others {
         PeerProgress::None => None,
-        PeerProgress::Unknown => {
-            let bytes = keep.bytes.min(LogRetention::UNREPORTED_BYTES);
-            Some(history.newest_index_exceeding(|lacks| lacks.bytes >= bytes, now))
-        }
         PeerProgress::Behind(index) => {
             let oldest = history.newest_index_exceeding(|lacks| keep.is_exceeded_by(lacks), now);
             Some(index.max(oldest))
@@ -104,7 +95,7 @@ const PIN_RELEASE_DELAY: Duration = Duration::from_secs(10);
 /// Replication progress that the leader attaches to each heartbeat.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LeaderHints {
-    /// Some replica still needs the entries after this index. `None` if the leader's version does not report it.
+    /// Some replica still needs the entries after this index. `None` means that any entry may be needed.
     pub needed_after: Option<u64>,
     /// The receiving follower's lag in bytes.
     pub lag_bytes: u64,
@@ -297,11 +288,6 @@ mod tests {
             "nothing is retained when all replicas are up to date"
         );
         assert_eq!(upto(PeerProgress::Behind(40)), Some(40));
-        let unreported = upto(PeerProgress::Unknown).expect("there are others");
-        assert!(
-            (190..=196).contains(&unreported),
-            "retention without hints from the leader: {unreported}"
-        );
         let (history, now) = log(1_000, slow);
         let kept = 1_000 - limit(PeerProgress::Behind(40), keep, &history, now).expect("there are others");
         assert!((256..=300).contains(&kept), "too far behind: {kept} MiB are kept");

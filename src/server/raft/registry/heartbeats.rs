@@ -1,7 +1,7 @@
-//! Sends a leader's heartbeats, and runs openraft's ticks only while an election may be needed.
+//! Sends a leader's heartbeats, and suspends a follower's election timer while node heartbeats arrive.
 //!
-//! openraft wakes every replica five times per heartbeat interval, and gives each group its own phase. Here, all groups
-//! of a node share one phase, so their heartbeats to a peer share a wake-up and a frame.
+//! openraft gives each group its own phase. Here, all groups of a node share one phase, so their heartbeats to a peer share a
+//! wake-up and a frame.
 
 use std::time::Duration;
 
@@ -52,9 +52,10 @@ pub(super) async fn run(group: Group, timings: RaftTimings, origin: Instant) {
                 .max(due)
                 .min(now + left);
         }
-        let silence = group.last_heartbeat.lock().map(|at| at.elapsed());
-        raft.runtime_config()
-            .tick(left.is_none() && needs_ticks(state, silence, timings));
+        // Every call wakes the replica.
+        if raft.runtime_config().is_elect_enabled() != left.is_none() {
+            raft.runtime_config().elect(left.is_none());
+        }
         if !state.is_leader() {
             *group.idle.leader.lock() = None;
         } else if timings.heartbeat <= IDLE_HEARTBEAT_MAX && !activity.needs_heartbeat(&group) {
@@ -126,32 +127,4 @@ fn settled(group: &Group, sent: RaftInstant) -> Option<IdleLeader> {
         term: metrics.current_term,
         followers,
     })
-}
-
-/// Returns whether openraft must check the election timeout. `silence` is the time since the last accepted heartbeat.
-///
-/// A follower's election timeout starts when the leader's lease expires, and the lease is longer than the interval
-/// between two calls. Ticks therefore resume before the timeout can expire.
-fn needs_ticks(state: ServerState, silence: Option<Duration>, timings: RaftTimings) -> bool {
-    match state {
-        ServerState::Leader | ServerState::Shutdown => false,
-        ServerState::Candidate => true,
-        ServerState::Follower | ServerState::Learner => silence.is_none_or(|time| time >= timings.election_min),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_replicas_without_a_live_leader_tick() {
-        let timings = RaftTimings::single_node();
-        let ticks = |state, silence| needs_ticks(state, silence, timings);
-        assert!(!ticks(ServerState::Leader, None));
-        assert!(!ticks(ServerState::Follower, Some(timings.heartbeat)));
-        assert!(ticks(ServerState::Follower, Some(timings.election_min)));
-        assert!(ticks(ServerState::Follower, None));
-        assert!(ticks(ServerState::Candidate, Some(Duration::ZERO)));
-    }
 }

@@ -556,7 +556,6 @@ impl Groups {
                 _ = count.tick() => {
                     let groups = self.all();
                     groups.iter().for_each(Group::update_follower_progress);
-                    groups.iter().for_each(Group::abort_stalled_transfer);
                     groups.iter().for_each(|group| group.load.sample());
                     group_metrics.sample(&groups, self.peers());
                 }

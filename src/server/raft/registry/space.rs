@@ -101,7 +101,7 @@ mod tests {
 
     fn encode(op: Op) -> Bytes {
         let command = pb::GroupCommand {
-            feature_level: mainstem_protocol::feature::Feature::Bundles.version(),
+            feature_level: crate::machine::migrate::BUNDLE_LEVEL,
             op: Some(op),
         };
         command.encode_to_vec().into()

@@ -30,6 +30,7 @@ pub(crate) struct ConsumerStatuses {
     /// The IDs of the most recently removed consumers.
     removed: Vec<u64>,
     role: Role,
+    set: pb::ConsumerSet,
     advisory_counters: pb::AdvisoryCounters,
     first_advisories: Vec<Bytes>,
 }
@@ -52,6 +53,8 @@ pub struct ChangedConsumers {
     pub existing: Option<Vec<u64>>,
     /// Whether the shard is a mirror, whose local consumers stand for the originals that they hide.
     pub follows: bool,
+    /// The version of the writer's consumers.
+    pub version: Option<pb::ConsumerSetVersion>,
     pub cursor: pb::ConsumerCursor,
     /// Whether there are changes after `cursor`.
     pub more: bool,
@@ -75,6 +78,7 @@ impl ConsumerStatuses {
             },
             removed: machine.removed_consumers().to_vec(),
             role: role_of(machine),
+            set: machine.consumer_set(),
             ..Self::default()
         };
         for (_, state) in machine.consumers() {
@@ -119,6 +123,7 @@ impl ConsumerStatuses {
     /// active consumer became a standby consumer.
     fn update(&mut self, machine: &ShardMachine, changed: &[u64]) -> bool {
         self.role = role_of(machine);
+        self.set = machine.consumer_set();
         machine.removed_consumers().clone_into(&mut self.removed);
         let mut is_deactivated = false;
         for id in changed {
@@ -191,6 +196,7 @@ impl ConsumerStatuses {
             existing: (!is_known || self.last_removal > after)
                 .then(|| self.by_id.keys().copied().chain(originals).collect()),
             follows: self.role.follows,
+            version: self.set.versions.and_then(|versions| versions.writer),
             cursor: pb::ConsumerCursor {
                 position: omitted.map_or(self.cursor.position, |(position, _)| position - 1),
                 ..self.cursor
@@ -205,7 +211,9 @@ impl ShardHandle {
     pub(crate) fn publish_consumers(&self, machine: &ShardMachine, changed: &[u64]) {
         let (is_loaded, was_indexed, is_current) = {
             let statuses = self.consumers.read();
-            let is_current = statuses.role == role_of(machine) && statuses.removed == machine.removed_consumers();
+            let is_current = statuses.role == role_of(machine)
+                && statuses.set == machine.consumer_set()
+                && statuses.removed == machine.removed_consumers();
             (statuses.is_loaded(), statuses.is_indexed(), is_current)
         };
         if !is_loaded {
@@ -281,6 +289,18 @@ impl ShardHandle {
         self.consumers.read().role.wait == ConsumerWait::Collecting
     }
 
+    /// Answers a query for the shard's set of consumers. Returns `None` if they are not loaded yet.
+    pub fn consumer_set(&self, query: &pb::ConsumerSetQuery) -> Option<pb::ConsumerSet> {
+        let statuses = self.consumers.read();
+        let records = statuses
+            .by_id
+            .values()
+            .filter_map(|(status, _)| status.record_for(query));
+        statuses
+            .is_loaded()
+            .then(|| query.answer(statuses.set.clone(), records))
+    }
+
     /// See [`pb::ShardConfig::consumers_predate_promotion`].
     pub fn consumers_predate_promotion(&self) -> bool {
         self.consumers.read().role.predates_promotion
@@ -297,10 +317,6 @@ impl ShardHandle {
         local.shadowed.as_ref()?.record.clone()
     }
 
-    pub fn has_standby(&self) -> bool {
-        self.consumers.read().by_id.values().any(|(status, _)| status.standby)
-    }
-
     /// Returns the position of the latest change to a consumer.
     pub fn consumer_cursor(&self) -> pb::ConsumerCursor {
         self.consumers.read().cursor
@@ -311,16 +327,6 @@ impl ShardHandle {
     pub fn changed_consumers(&self, since: pb::ConsumerCursor, max: usize) -> Option<ChangedConsumers> {
         let statuses = self.consumers.read();
         statuses.is_loaded().then(|| statuses.changed_since(since, max))
-    }
-
-    /// Returns up to `max` consumer IDs above `after` in ascending order, or `None` if the consumers are not loaded
-    /// yet.
-    pub fn consumer_ids_after(&self, after: u64, max: usize) -> Option<Vec<u64>> {
-        let statuses = self.consumers.read();
-        let later = statuses.by_id.range((Bound::Excluded(after), Bound::Unbounded));
-        statuses
-            .is_loaded()
-            .then(|| later.take(max).map(|(id, _)| *id).collect())
     }
 
     /// Returns a summary whose digest covers only the name conflicts, and the IDs of the followed consumers. Returns

@@ -75,7 +75,7 @@ pub struct Positions {
     pub watch_version: u64,
     /// Whether the shard may hold scheduled messages.
     pub has_schedules: bool,
-    /// A time up to which every repeating schedule has been delivered. Earlier releases do not report it.
+    /// A time up to which every repeating schedule has been delivered.
     pub repeated_until: Option<TimeUs>,
     /// Whether the shard may hold messages with a TTL.
     pub has_ttls: bool,
@@ -391,6 +391,11 @@ impl ShardHandle {
         // Read the tail first. Epochs are updated before the tail, so the epochs read afterwards cover that tail.
         let tail = self.positions().tail;
         (self.epochs.lock().clone(), tail)
+    }
+
+    /// Returns how many of these sequences a recovery or a forced promotion has left unused.
+    pub fn unused_in(&self, sequences: std::ops::Range<Sequence>) -> u64 {
+        self.epochs.lock().unused_in(sequences.start.get()..sequences.end.get())
     }
 
     /// Returns how far each source stream has been copied into this shard. Every copied message is already visible to

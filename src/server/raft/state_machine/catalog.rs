@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use mainstem_protocol::wire::successor::predecessor_id;
 use parking_lot::Mutex;
 
 use crate::machine::meta::{AccessView, AuditQueue, StoredDirectory};
@@ -174,6 +175,14 @@ pub(crate) fn changes(meta: &MetaMachine, outcome: &MetaOutcome) -> Vec<MetaChan
                 .map(MetaChange::Stream),
         );
     }
+    // An unfinished successor may have exchanged subjects with its predecessor.
+    let predecessor = stream.spec.as_ref().and_then(predecessor_id).and_then(StreamId::parse);
+    out.extend(
+        predecessor
+            .and_then(|id| meta.stream(id))
+            .cloned()
+            .map(MetaChange::Stream),
+    );
     // A cached outcome of a retried request holds an old version of the stream, so look up the current one.
     if let Some(id) = StreamId::parse(&stream.stream_id) {
         out.push(match meta.stream(id) {

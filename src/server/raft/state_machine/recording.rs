@@ -24,6 +24,7 @@ pub(crate) fn shard_of(op: &pb::group_command::Op) -> Option<ShardId> {
         Op::Confirm(c) => c.shard_id,
         Op::SetConsumer(c) => c.shard_id,
         Op::RemoveConsumer(c) => c.shard_id,
+        Op::InstallConsumers(c) => c.shard_id,
         Op::Consume(c) => c.shard_id,
         Op::ImportConsumers(c) => c.shard_id,
         Op::SealShard(c) => c.shard_id,

@@ -86,13 +86,8 @@ impl Blocked {
     }
 
     /// Chooses the next step. `all` has the ID and status of every replica including `own`, or `None` if it did not
-    /// respond. `allows_absent` lets a new rejection go without the absent replicas.
-    pub fn next_step(
-        &self,
-        own: u64,
-        all: &[(u64, Option<pb::ResolutionStatus>)],
-        allows_absent: bool,
-    ) -> Option<ResolutionStep> {
+    /// respond.
+    pub fn next_step(&self, own: u64, all: &[(u64, Option<pb::ResolutionStatus>)]) -> Option<ResolutionStep> {
         let rejection = self.rejection();
         let is_absent = |absent: u64, id: u64| members_in(absent, &self.members).any(|member| member == id);
         let statuses = |absent: u64| {
@@ -133,7 +128,7 @@ impl Blocked {
         }
         let sent_to = responses(0).fold(0, |mask, peer| mask | peer.sent_to);
         let is_blocked = |id| responses(0).any(|peer| peer.replica_id == id && peer.rejection.is_some());
-        let absent = self.mask(|id| allows_absent && id != own && !is_blocked(id)) & !sent_to;
+        let absent = self.mask(|id| id != own && !is_blocked(id)) & !sent_to;
         let has_responded = |id: &u64| is_absent(absent, *id) || responses(0).any(|peer| peer.replica_id == *id);
         // Only the proposer knows that the entry has not been acknowledged.
         let may_reject = self.is_proposer

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::watch;
@@ -342,7 +341,7 @@ impl GroupStateMachine {
                     return Ok(true);
                 }
                 let command = pb::GroupCommand {
-                    feature_level: Feature::AcceptLoss.version(),
+                    feature_level: crate::machine::migrate::DROP_LOST_BATCH_LEVEL,
                     op: resolution.batch.map(Op::DropLostBatch),
                 };
                 self.deviate_from_log(previous, |this| {

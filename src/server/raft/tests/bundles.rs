@@ -1,12 +1,11 @@
 //! The stored format of bundles, and bundles that cannot be applied.
 
-use mainstem_protocol::feature::Feature;
-
 use pb::group_command::Op;
 
 use super::*;
 use crate::base::RetryClass;
 use crate::bundle::{self, Footprint};
+use crate::machine::migrate::{BUNDLE_LEVEL, MIGRATED_VERSION};
 use crate::machine::{GroupOutcome, ItemOutcome, PublishRejection};
 use crate::wire::v1;
 use crate::{Applied, Group, ProposeError, Urgency};
@@ -22,9 +21,7 @@ const GOLDEN: &str = "\
 async fn golden_bundle_is_encoded_and_applied() {
     let byte = |at: usize| u8::from_str_radix(&GOLDEN[at..at + 2], 16).unwrap();
     let golden: Bytes = (0..GOLDEN.len()).step_by(2).map(byte).collect();
-    let publish = Footprint::of_publish(Feature::Bundles.version(), SHARD, 1)
-        .unwrap()
-        .with_retention(Some(v1::RetentionPolicy::Limits));
+    let publish = Footprint::of_publish(SHARD, 1).with_retention(Some(v1::RetentionPolicy::Limits));
     let mut packed = Vec::new();
     for command in bundle::unpack(golden.clone()).unwrap() {
         let footprint = Footprint::of(&command).unwrap_or(publish);
@@ -96,7 +93,7 @@ async fn publish_round(group: &Group, messages: &[(u64, u64)]) -> Vec<Result<(u6
             ..Default::default()
         };
         let command = pb::GroupCommand {
-            feature_level: Feature::Bundles.version(),
+            feature_level: BUNDLE_LEVEL,
             op: Some(Op::Publish(pb::Publish {
                 shard_id,
                 time_us: 1_000,
@@ -104,7 +101,7 @@ async fn publish_round(group: &Group, messages: &[(u64, u64)]) -> Vec<Result<(u6
                 ..Default::default()
             })),
         };
-        let footprint = Footprint::of_publish(Feature::Bundles.version(), ShardId::new(shard_id), 1);
+        let footprint = Some(Footprint::of_publish(ShardId::new(shard_id), 1));
         proposals.push(
             group
                 .stage(command.encode_to_vec().into(), footprint, Urgency::Deferred)
@@ -166,10 +163,7 @@ async fn rejected_bundle_has_no_effect_and_is_retried_in_order() {
             ..Default::default()
         });
         group
-            .execute(
-                Feature::Bundles.version(),
-                Op::CreateShard(pb::CreateShard { shard_id, config }),
-            )
+            .execute(MIGRATED_VERSION, Op::CreateShard(pb::CreateShard { shard_id, config }))
             .await
             .unwrap();
     }

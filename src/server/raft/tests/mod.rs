@@ -1,5 +1,4 @@
-//! Single-node tests of the log store and the state machine: openraft's storage suite, and regression tests for known
-//! pitfalls.
+//! Single-node tests of the log store and the state machine.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,9 +9,8 @@ use bytes::Bytes;
 use futures_util::stream;
 use openraft::impls::EmptyNode;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftStateMachine};
-use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
-use openraft::{EntryPayload, RaftLogReader, StorageError};
+use openraft::{EntryPayload, RaftLogReader};
 use prost::Message;
 
 use super::log::GroupLog;
@@ -29,6 +27,7 @@ use crate::wire::internal as pb;
 mod bundles;
 mod moves;
 mod snapshots;
+mod storage_suite;
 
 const GROUP: GroupId = GroupId::new(7);
 const SHARD: ShardId = ShardId::new(3);
@@ -66,24 +65,6 @@ fn open_group(store: &Store) -> (GroupLog, GroupStateMachine) {
     let log = GroupLog::open(store.log().clone(), GROUP).unwrap();
     let machine = GroupStateMachine::open(GROUP, context(store), log.clone()).unwrap();
     (log, machine)
-}
-
-struct Builder;
-
-impl StoreBuilder<Mainstem, GroupLog, GroupStateMachine, (Arc<Store>, tempfile::TempDir)> for Builder {
-    async fn build(
-        &self,
-    ) -> Result<((Arc<Store>, tempfile::TempDir), GroupLog, GroupStateMachine), StorageError<Mainstem>> {
-        let dir = tempfile::tempdir().unwrap();
-        let store = open_store(dir.path());
-        let (log, machine) = open_group(&store);
-        Ok(((store, dir), log, machine))
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn openraft_storage_suite_passes() {
-    Suite::test_all(Builder).await.unwrap();
 }
 
 fn id(index: u64) -> LogId {
@@ -334,6 +315,19 @@ async fn state_ahead_of_the_log_is_clamped_and_not_applied_twice() {
     assert_eq!(after[..6], before[..]);
     assert_eq!(after.len(), 7);
     assert_eq!(after[6].0, Sequence::new(7));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn entry_after_purged_entries_that_were_never_applied_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_store(dir.path());
+    let (mut log, mut machine) = open_group(&store);
+    append(&mut log, entries(6)).await;
+    apply(&mut machine, entries(3)).await;
+    log.purge(id(5)).await.unwrap();
+    let sixth = entries(6).split_off(5).into_iter().map(|entry| Ok((entry, None)));
+    let error = machine.apply(stream::iter(sixth)).await.unwrap_err();
+    assert!(error.to_string().contains("have been purged"), "{error}");
 }
 
 /// The log entry for the same change will be replicated again, and openraft must not treat it as outdated.

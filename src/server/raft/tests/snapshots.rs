@@ -9,7 +9,7 @@ use crate::model::LogIndex;
 use crate::state_machine::load;
 use crate::state_machine::snapshot::GroupSnapshot;
 
-type Snap = Snapshot<LeaderId, u64, EmptyNode, GroupSnapshot>;
+type Snap = Snapshot<LeaderId, crate::types::Membership, GroupSnapshot>;
 
 fn id_of(term: u64, index: u64) -> LogId {
     LogId::new(LeaderId { term, node_id: 1 }, index)

@@ -7,12 +7,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
 use openraft::errors::{RPCError, Unreachable};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use parking_lot::Mutex;
 use tokio::sync::{AcquireError, Notify, OwnedSemaphorePermit};
 use tokio::time::Instant;
@@ -21,7 +20,6 @@ use super::convert;
 use super::error::SessionError;
 use super::gate::EntryGate;
 use super::session::AppendStream;
-use crate::base::clock::since_boot_us;
 use crate::model::{NodeId, ReplicaId};
 use crate::types::{LogId, Mainstem};
 use crate::wire::internal as pb;
@@ -29,32 +27,11 @@ use crate::wire::internal as pb;
 /// Maximum number of in-flight requests per stream.
 pub(super) const REQUESTS_MAX: usize = 64;
 
-/// Minimum time between a replica's response to its leader and its vote for another candidate.
-pub(crate) const VOTE_DELAY: Duration = Duration::from_millis(50);
-/// Maximum interval between append responses that are passed on to openraft. Without this limit,
-/// [`InFlight::must_suppress_response`] could hide every response of a replica that is slightly slower than the others.
-const REPORT_INTERVAL: Duration = Duration::from_millis(50);
-
-type AppendResult = Result<StreamAppendResult<Mainstem>, RPCError<Mainstem>>;
+type Response = Result<AppendResult<Mainstem>, RPCError<Mainstem>>;
 type SendPermit = Result<OwnedSemaphorePermit, AcquireError>;
 
 pub(super) fn unreachable(text: impl ToString) -> RPCError<Mainstem> {
     RPCError::Unreachable(Unreachable::from_string(text))
-}
-
-/// Counts the read barriers that a replica has started. This orders barriers and append requests without a clock.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct BarrierCounter(Arc<AtomicU64>);
-
-impl BarrierCounter {
-    /// Must be called before openraft receives the read.
-    pub fn increment(&self) {
-        self.0.fetch_add(1, Ordering::SeqCst);
-    }
-
-    fn get(&self) -> u64 {
-        self.0.load(Ordering::SeqCst)
-    }
 }
 
 /// Ends the hold on a group's commit index, for nodes that wait for it.
@@ -78,7 +55,6 @@ impl CommitRelease {
 /// The state that all append streams of a replica share with its [`Group`](crate::Group).
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AppendControl {
-    pub barriers: BarrierCounter,
     pub gate: Arc<EntryGate>,
     pub commits: Arc<CommitRelease>,
 }
@@ -86,40 +62,7 @@ pub(crate) struct AppendControl {
 /// An append request that is awaiting its response. Its size counts against the limit on in-flight bytes to the peer.
 struct InFlight {
     bytes: usize,
-    sent_at: Instant,
-    /// Send time on a clock that keeps running during system suspend, because a response may stay unread for the whole
-    /// suspend.
-    boot_us: u64,
-    /// Number of read barriers that had started before the request was sent.
-    barriers: u64,
-    /// The last entry that the replica will have once it has accepted this request.
-    last: Option<LogId>,
-    /// If openraft has since made a request without entries, the commit index of that later request. openraft would
-    /// treat the response to this request as acknowledging both requests.
-    later_commit: Option<Option<LogId>>,
     _permit: OwnedSemaphorePermit,
-}
-
-impl InFlight {
-    fn age(&self) -> Duration {
-        let slept = Duration::from_micros(since_boot_us().saturating_sub(self.boot_us));
-        self.sent_at.elapsed().max(slept)
-    }
-
-    /// Returns whether the response to this request must be hidden from openraft.
-    ///
-    /// openraft treats a response as also acknowledging later requests that add no entries, and takes the time of the
-    /// last such request as proof of leadership. That is unsafe, because the response may have been sent before that
-    /// request, and before a new leader was elected. A response is therefore hidden if a later response will cover the
-    /// same entries.
-    ///
-    /// As an exception, a response is passed on if a client may be waiting for the commit, and no read barrier has
-    /// started since its request was sent. The response must also be recent, so that a leader that was paused does not
-    /// report contact with a quorum.
-    fn must_suppress_response(&self, last: &Option<LogId>, barriers: u64) -> bool {
-        let Some(commit) = &self.later_commit else { return false };
-        *last >= self.last && (commit >= last || barriers != self.barriers || self.age() >= VOTE_DELAY)
-    }
 }
 
 /// An append request that is waiting because too many bytes are in flight to the peer.
@@ -140,7 +83,6 @@ struct HeldRequest {
 
 struct Pipeline<S> {
     stream: AppendStream,
-    barriers: BarrierCounter,
     gate: Arc<EntryGate>,
     to: ReplicaId,
     released: Arc<Notify>,
@@ -156,8 +98,6 @@ struct Pipeline<S> {
     in_flight_bytes: usize,
     /// Time of the last response, or of the first request after an idle period.
     quiet_since: Instant,
-    /// When a response was last passed on to openraft.
-    last_reported: Instant,
 }
 
 /// Sends `first` followed by `input`, and yields the responses in order. The stream ends after the input, a rejection
@@ -168,14 +108,13 @@ pub(super) fn append<S>(
     to: ReplicaId,
     first: AppendEntriesRequest<Mainstem>,
     input: S,
-) -> impl Stream<Item = AppendResult> + Send + use<S>
+) -> impl Stream<Item = Response> + Send + use<S>
 where
     S: Stream<Item = AppendEntriesRequest<Mainstem>> + Send + Unpin + 'static,
 {
     let state = Pipeline {
         released: control.commits.0.lock().entry(stream.session.node).or_default().clone(),
         stream,
-        barriers: control.barriers.clone(),
         gate: control.gate.clone(),
         to,
         first: Some(first),
@@ -187,7 +126,6 @@ where
         in_flight: VecDeque::new(),
         in_flight_bytes: 0,
         quiet_since: Instant::now(),
-        last_reported: Instant::now(),
     };
     // Boxed, because the state is moved several times for each response.
     futures_util::stream::unfold(Some(Box::new(state)), |state| async move { state?.next().await })
@@ -211,7 +149,7 @@ where
             && (self.in_flight.is_empty() || self.in_flight_bytes < self.stream.session.stream_bytes_max)
     }
 
-    async fn next(mut self: Box<Self>) -> Option<(AppendResult, Option<Box<Self>>)> {
+    async fn next(mut self: Box<Self>) -> Option<(Response, Option<Box<Self>>)> {
         if let Some(first) = self.first.take()
             && let Err(reason) = self.submit(first)
         {
@@ -235,19 +173,7 @@ where
                         return Some((Err(unreachable("received a response without a request")), None));
                     };
                     self.in_flight_bytes -= done.bytes;
-                    let result = convert::appended_from_pb(result);
-                    if let Ok(Ok(last)) = &result
-                        && done.must_suppress_response(last, self.barriers.get())
-                    {
-                        if self.idle()
-                            && let Some(held) = self.held.as_mut().filter(|held| held.request.leader_commit < *last)
-                        {
-                            held.until = self.quiet_since;
-                        }
-                        continue;
-                    }
-                    self.last_reported = self.quiet_since;
-                    return Some(match result {
+                    return Some(match convert::appended_from_pb(result) {
                         Ok(Ok(last)) => (Ok(Ok(last)), Some(self)),
                         Ok(Err(stop)) => (Ok(Err(stop)), None),
                         Err(error) => (Err(unreachable(error)), None),
@@ -262,9 +188,6 @@ where
                 }
                 request = self.input.next(), if has_capacity && !self.input_ended => {
                     self.input_ended = request.is_none();
-                    if let Some(request) = &request {
-                        self.record_commit_only_request(request);
-                    }
                     let next = match (request, self.held.take()) {
                         (Some(request), held) if self.can_hold(&request) => {
                             let until = held.map_or_else(|| Instant::now() + self.stream.commit_hold, |held| held.until);
@@ -299,22 +222,10 @@ where
         }
     }
 
-    fn record_commit_only_request(&mut self, request: &AppendEntriesRequest<Mainstem>) {
-        if request.entries.is_empty() {
-            let before = self.in_flight.iter_mut().rev();
-            before
-                .take_while(|flight| flight.last == request.prev_log_id)
-                .for_each(|flight| flight.later_commit = Some(request.leader_commit));
-        }
-    }
-
-    /// Returns whether sending the request can be delayed. The request must have no entries, all earlier entries must
-    /// have been sent, and openraft must have received a response recently.
+    /// Returns whether sending the request can be delayed. The request must have no entries, and all earlier entries must have
+    /// been sent.
     fn can_hold(&self, request: &AppendEntriesRequest<Mainstem>) -> bool {
-        request.entries.is_empty()
-            && self.sent == Some(request.prev_log_id)
-            && !self.stream.commit_hold.is_zero()
-            && self.last_reported.elapsed() < REPORT_INTERVAL
+        request.entries.is_empty() && self.sent == Some(request.prev_log_id) && !self.stream.commit_hold.is_zero()
     }
 
     /// Sends a request, or queues it if too many bytes are in flight to the peer.
@@ -340,18 +251,9 @@ where
     }
 
     fn send(&mut self, append: pb::Append, bytes: usize, permit: OwnedSemaphorePermit) -> Result<(), SessionError> {
-        let barriers = self.barriers.get();
         self.stream.send(append, bytes)?;
         self.in_flight_bytes += bytes;
-        self.in_flight.push_back(InFlight {
-            bytes,
-            sent_at: Instant::now(),
-            boot_us: since_boot_us(),
-            barriers,
-            last: self.sent.flatten(),
-            later_commit: None,
-            _permit: permit,
-        });
+        self.in_flight.push_back(InFlight { bytes, _permit: permit });
         Ok(())
     }
 }

@@ -8,7 +8,9 @@ use std::time::Duration;
 pub use crate::base::io::PeerStream;
 use futures_util::future::BoxFuture;
 
+use crate::base::cluster_token;
 use crate::model::NodeId;
+use crate::wire::internal::PeerHello;
 
 /// A node's identity, which every peer verifies during the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,7 +42,7 @@ pub trait Dial: std::fmt::Debug + Send + Sync {
 #[derive(Debug, Clone)]
 pub struct PeerConfig {
     pub identity: PeerIdentity,
-    /// The cluster's shared secret (the cluster token). It is never sent over the network.
+    /// The contents of the token file. The token is the cluster's shared secret, and is never sent over the network.
     pub token: Vec<u8>,
     /// Whether this node and its peers may be without a token. Anyone who can reach the listener and knows the cluster ID
     /// is then accepted.
@@ -124,12 +126,12 @@ impl PeerConfig {
         }
     }
 
-    /// Returns the token that the handshake with a peer uses.
-    pub(super) fn token_for(&self, peer_has_token: bool) -> &[u8] {
-        if self.allow_empty_token && !peer_has_token {
-            &[]
+    /// Returns the key that the handshake with a peer uses.
+    pub(super) fn key_for(&self, peer: &PeerHello) -> Vec<u8> {
+        if self.allow_empty_token && !peer.has_token {
+            Vec::new()
         } else {
-            &self.token
+            cluster_token::key(&self.token, peer.decodes_token)
         }
     }
 

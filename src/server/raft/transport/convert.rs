@@ -2,11 +2,11 @@
 
 use std::io;
 
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest, VoteResponse};
 
 use super::error::SessionError;
 use crate::codec::{entry_from_pb, entry_to_pb, log_id_from_pb, log_id_to_pb, vote_from_pb, vote_to_pb};
-use crate::types::{Mainstem, Vote};
+use crate::types::{LogId, Mainstem, Vote};
 use crate::wire::internal as pb;
 
 /// The approximate size of an entry without its payload.
@@ -75,32 +75,41 @@ pub fn append_from_pb(append: pb::Append) -> io::Result<AppendEntriesRequest<Mai
     })
 }
 
-pub fn appended_to_pb(result: &StreamAppendResult<Mainstem>) -> pb::appended::Result {
+pub fn appended_to_pb(result: &AppendResult<Mainstem>) -> pb::appended::Result {
     match result {
         Ok(last) => pb::appended::Result::Matched(pb::Matched {
             last: last.as_ref().map(log_id_to_pb),
         }),
-        Err(StreamAppendError::Conflict(at)) => pb::appended::Result::Conflict(log_id_to_pb(at)),
-        Err(StreamAppendError::HigherVote(vote)) => pb::appended::Result::HigherVote(vote_to_pb(vote)),
+        Err(AppendError::Conflict { log_id, hint: _ }) => pb::appended::Result::Conflict(log_id_to_pb(log_id)),
+        Err(AppendError::HigherVote(vote)) => pb::appended::Result::HigherVote(vote_to_pb(vote)),
     }
 }
 
+/// The protocol carries no hint, so the leader searches for the end of the common log.
+pub fn conflict(log_id: LogId) -> AppendError<Mainstem> {
+    AppendError::Conflict { log_id, hint: None }
+}
+
 /// Converts a response, or returns the peer's error message.
-pub fn appended_from_pb(result: Option<pb::appended::Result>) -> Result<StreamAppendResult<Mainstem>, SessionError> {
+pub fn appended_from_pb(result: Option<pb::appended::Result>) -> Result<AppendResult<Mainstem>, SessionError> {
     match result {
         Some(pb::appended::Result::Matched(m)) => Ok(Ok(m.last.as_ref().map(log_id_from_pb))),
-        Some(pb::appended::Result::Conflict(at)) => Ok(Err(StreamAppendError::Conflict(log_id_from_pb(&at)))),
-        Some(pb::appended::Result::HigherVote(vote)) => Ok(Err(StreamAppendError::HigherVote(vote_from_pb(&vote)))),
+        Some(pb::appended::Result::Conflict(at)) => Ok(Err(conflict(log_id_from_pb(&at)))),
+        Some(pb::appended::Result::HigherVote(vote)) => Ok(Err(AppendError::HigherVote(vote_from_pb(&vote)))),
         Some(pb::appended::Result::Error(text)) => Err(SessionError::Remote(text)),
         None => Err(SessionError::UnknownResponse),
     }
 }
 
-pub fn vote_request_from_pb(call: &pb::VoteCall) -> io::Result<VoteRequest<Mainstem>> {
+/// Converts a vote request to a replica whose vote is `own`. The target of a leadership transfer campaigns in the term after
+/// that of the leader which authorised it, so a delayed transfer does not override the lease of a later leader.
+pub fn vote_request_from_pb(call: &pb::VoteCall, own: Vote) -> io::Result<VoteRequest<Mainstem>> {
+    let vote = vote(call.vote.as_ref())?;
+    let is_authorised = call.leadership_transfer && vote.leader_id.term.checked_sub(1) == Some(own.leader_id.term);
     Ok(VoteRequest {
-        vote: vote(call.vote.as_ref())?,
+        vote,
         last_log_id: call.last.as_ref().map(log_id_from_pb),
-        leadership_transfer: call.leadership_transfer,
+        leadership_transfer_from: is_authorised.then_some(own),
     })
 }
 
@@ -132,6 +141,21 @@ pub fn heartbeat_from_pb(call: &pb::Heartbeat) -> io::Result<AppendEntriesReques
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn transfer_overrides_only_the_lease_of_the_previous_term() {
+        let authority = |leadership_transfer, own_term| {
+            let call = pb::VoteCall {
+                vote: Some(vote_to_pb(&Vote::new(5, 2))),
+                leadership_transfer,
+                ..Default::default()
+            };
+            let request = vote_request_from_pb(&call, Vote::new_committed(own_term, 1));
+            request.expect("a valid request").leadership_transfer_from
+        };
+        assert_eq!(authority(true, 4), Some(Vote::new_committed(4, 1)));
+        assert_eq!([authority(false, 4), authority(true, 5)], [None, None]);
+    }
 
     #[test]
     fn small_entry_releases_the_receive_buffer() {

@@ -14,7 +14,7 @@ use futures_util::stream::{BoxStream, FuturesUnordered, SelectAll};
 use futures_util::{FutureExt, Stream, StreamExt};
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::Semaphore;
@@ -362,35 +362,12 @@ impl Drop for Dispatch {
     }
 }
 
-/// Handles a heartbeat without letting a slow disk delay the response.
-///
-/// openraft responds to a heartbeat only after all previously accepted entries are fsynced, so every read barrier would
-/// wait for the disk. The response therefore only confirms that this replica follows the leader. Append responses report
-/// what has been fsynced.
 async fn heartbeat(raft: RaftHandle, call: &pb::Heartbeat) -> Result<pb::HeartbeatAnswer, ReplicaError> {
-    let request = convert::heartbeat_from_pb(call)?;
-    let (vote, prev) = (request.vote, request.prev_log_id.map(|id| id.index));
-    let appended = raft.append_entries(request);
-    let follows = async {
-        // Check the current vote, because the replica may have voted for another candidate since the request arrived.
-        let follows = raft.with_raft_state(move |state| *state.vote_ref() == vote).await;
-        // If the log is missing entries that the leader expects, wait for openraft to report the conflict.
-        let has_all = raft.metrics().borrow_watched().last_log_index >= prev;
-        if !matches!(follows, Ok(true)) || !has_all {
-            std::future::pending::<()>().await;
-        }
-    };
-    let response = tokio::select! {
-        biased;
-        response = appended => response.map_err(ReplicaError::raft)?,
-        () = follows => AppendEntriesResponse::Success,
-    };
-    let result = match response {
-        AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) => {
-            pb::heartbeat_answer::Result::Success(pb::Blank {})
-        }
-        AppendEntriesResponse::Conflict => pb::heartbeat_answer::Result::Conflict(pb::Blank {}),
-        AppendEntriesResponse::HigherVote(vote) => pb::heartbeat_answer::Result::HigherVote(vote_to_pb(&vote)),
+    let response = raft.append_entries(convert::heartbeat_from_pb(call)?).await;
+    let result = match response.map_err(ReplicaError::raft)? {
+        Ok(_) => pb::heartbeat_answer::Result::Success(pb::Blank {}),
+        Err(AppendError::Conflict { .. }) => pb::heartbeat_answer::Result::Conflict(pb::Blank {}),
+        Err(AppendError::HigherVote(vote)) => pb::heartbeat_answer::Result::HigherVote(vote_to_pb(&vote)),
     };
     Ok(pb::HeartbeatAnswer {
         result: Some(result),
@@ -400,7 +377,8 @@ async fn heartbeat(raft: RaftHandle, call: &pb::Heartbeat) -> Result<pb::Heartbe
 }
 
 async fn vote(raft: RaftHandle, call: &pb::VoteCall, has_lease: bool) -> Result<pb::call_answer::Result, ReplicaError> {
-    let request = convert::vote_request_from_pb(call)?;
+    let own = raft.server_metrics().borrow_watched().vote;
+    let request = convert::vote_request_from_pb(call, own)?;
     let response = if call.pre_vote {
         raft.pre_vote(request).await
     } else {

@@ -11,7 +11,8 @@ use super::known_peers::{KnownPeer, KnownPeers};
 use crate::model::NodeId;
 use crate::wire::internal as pb;
 
-/// The oldest supported protocol version.
+/// The oldest supported protocol version. Only a migration needs version 1: it replicates with the nodes that still run an
+/// older binary, and reports them.
 const PROTOCOL_MIN: u32 = 1;
 /// The newest supported protocol version.
 const PROTOCOL_MAX: u32 = 2;
@@ -131,6 +132,7 @@ fn hello(config: &PeerConfig, to: NodeId) -> pb::PeerHello {
         to_node_id: to.get(),
         starts: identity.starts.clone(),
         has_token: !config.token.is_empty(),
+        decodes_token: true,
     }
 }
 
@@ -254,7 +256,7 @@ impl ClientHandshake {
                 given: peer.node,
             });
         }
-        let token = config.token_for(theirs.has_token);
+        let token = &config.key_for(&theirs);
         if !verify(token, CALLED, &self.own, &theirs, &welcome.proof) {
             return Err(HandshakeError::Token { node: peer.node });
         }
@@ -302,7 +304,7 @@ impl ServerHandshake {
             });
         }
         let own = hello(config, peer.node);
-        let proof = prove(config.token_for(theirs.has_token), CALLED, &theirs, &own);
+        let proof = prove(&config.key_for(&theirs), CALLED, &theirs, &own);
         let welcome = pb::PeerWelcome {
             hello: Some(own.clone()),
             proof: proof.into(),
@@ -328,7 +330,7 @@ impl ServerHandshake {
             Some(pb::handshake::Step::Refused(refused)) => return Err(HandshakeError::from_pb(&refused)),
             Some(_) | None => return Err(HandshakeError::Malformed("expected a proof")),
         };
-        let token = config.token_for(self.theirs.has_token);
+        let token = &config.key_for(&self.theirs);
         if !verify(token, CALLER, &self.theirs, &self.own, &proof) {
             return Err(HandshakeError::Token { node: self.peer.node });
         }
@@ -556,6 +558,43 @@ mod tests {
                 );
             }
         }
+    }
+
+    const MARKED: &str = "\u{feff}secret\r\n";
+
+    #[test]
+    fn byte_order_mark_is_not_part_of_the_token() {
+        let (one, mut two) = (config(1), config(2));
+        two.token = MARKED.into();
+        for (caller, called, to) in [(&one, &two, 2), (&two, &one, 1)] {
+            let (first, second) = run_handshake((caller, &known()), (called, &known()), to);
+            assert!(first.is_ok() && second.is_ok(), "{first:?} {second:?}");
+        }
+    }
+
+    #[test]
+    fn peer_that_does_not_decode_its_token_file_connects() {
+        let (mut one, key) = (config(1), MARKED.trim_ascii().as_bytes());
+        one.token = MARKED.into();
+        let mut theirs = hello(&config(2), NodeId::new(1));
+        theirs.decodes_token = false;
+
+        let first = step(pb::handshake::Step::Hello(theirs.clone()));
+        let (server, welcome) = ServerHandshake::hello(&one, Some(first)).unwrap();
+        let Some(pb::handshake::Step::Welcome(welcome)) = welcome.step else {
+            panic!("expected a welcome");
+        };
+        assert!(verify(key, CALLED, &theirs, &server.own, &welcome.proof));
+        let proof = prove(key, CALLER, &theirs, &server.own).into();
+        let proof = step(pb::handshake::Step::Proof(pb::PeerProof { proof }));
+        server.proof(&one, &known(), Some(proof)).unwrap();
+
+        let (client, _) = ClientHandshake::begin(&one, NodeId::new(2));
+        let welcome = step(pb::handshake::Step::Welcome(pb::PeerWelcome {
+            proof: prove(key, CALLED, &client.own, &theirs).into(),
+            hello: Some(theirs),
+        }));
+        client.welcome(&one, &known(), Some(welcome)).unwrap();
     }
 
     #[derive(Default)]

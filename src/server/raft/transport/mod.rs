@@ -38,7 +38,7 @@ pub use service::{CallError, CallFailure, PeerMethod, PeerService, PendingCall};
 pub use snapshot::progress::{SnapshotDirection, SnapshotPhase, SnapshotProgress};
 pub use tunnel::{chunks_of, frames_of};
 
-pub(super) use append::{AppendControl, VOTE_DELAY};
+pub(super) use append::AppendControl;
 pub(super) use dispatch::{RaftHandle, Replicas};
 pub(super) use error::ReplicaError;
 pub(super) use gate::EntryGate;

@@ -11,8 +11,8 @@ use openraft::network::{
     NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, Snapshot};
 use rand::RngExt as _;
@@ -172,7 +172,7 @@ impl PeerConnection {
                     to_replica: self.to.get(),
                     vote: Some(vote_to_pb(&rpc.vote)),
                     last: rpc.last_log_id.as_ref().map(log_id_to_pb),
-                    leadership_transfer: rpc.leadership_transfer,
+                    leadership_transfer: rpc.leadership_transfer_from.is_some(),
                     pre_vote,
                 })
             })
@@ -189,7 +189,7 @@ impl PeerConnection {
         &self,
         rpc: AppendEntriesRequest<Mainstem>,
         option: &RPCOption,
-    ) -> Result<StreamAppendResult<Mainstem>, RpcError> {
+    ) -> Result<AppendResult<Mainstem>, RpcError> {
         let hints = self.hold.hints_for(self.to);
         let response = self
             .call(option, |call| {
@@ -214,9 +214,9 @@ impl PeerConnection {
         match (response.result, rpc.prev_log_id) {
             (Some(pb::heartbeat_answer::Result::Success(_)), prev) => Ok(Ok(prev)),
             (Some(pb::heartbeat_answer::Result::HigherVote(vote)), _) => {
-                Ok(Err(StreamAppendError::HigherVote(vote_from_pb(&vote))))
+                Ok(Err(AppendError::HigherVote(vote_from_pb(&vote))))
             }
-            (Some(pb::heartbeat_answer::Result::Conflict(_)), Some(prev)) => Ok(Err(StreamAppendError::Conflict(prev))),
+            (Some(pb::heartbeat_answer::Result::Conflict(_)), Some(prev)) => Ok(Err(convert::conflict(prev))),
             // The replica cannot report a log conflict if the request names no previous entry.
             (Some(pb::heartbeat_answer::Result::Conflict(_)), None) | (None, _) => Err(unexpected_response()),
         }
@@ -240,7 +240,7 @@ impl NetStreamAppend<Mainstem> for PeerConnection {
         &'s mut self,
         mut input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Mainstem>, RpcError>>, RpcError>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Mainstem>, RpcError>>, RpcError>>
     where
         S: futures_util::Stream<Item = AppendEntriesRequest<Mainstem>> + OptionalSend + Unpin + 'static,
     {
@@ -336,7 +336,7 @@ impl NetSnapshot<Mainstem> for PeerConnection {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<LeaderId, u64, EmptyNode, GroupSnapshot>,
+        snapshot: Snapshot<LeaderId, crate::types::Membership, GroupSnapshot>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Mainstem>, StreamingError<Mainstem>> {

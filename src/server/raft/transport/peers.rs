@@ -286,7 +286,7 @@ impl Peers {
         }
     }
 
-    /// Returns the session with `node`, if it is up and supports node heartbeats.
+    /// Returns the session with `node`, if it is up and supports node heartbeats. During a migration, it may not.
     fn heartbeat_session(&self, node: NodeId) -> Option<Arc<Session>> {
         match &*self.0.links.lock().get(&node)?.borrow() {
             LinkState::Up(session) => (session.protocol >= 2).then(|| session.clone()),

@@ -153,7 +153,7 @@ impl Peers {
                 )) => decode_response(node, None),
                 Ok(Err(reason)) => Err(CallError::lost(format!("the session with node {node} ended: {reason}"))),
                 Err(_) => Err(CallError::lost(format!(
-                    "node {node} did not respond within {timeout:?}"
+                    "node {node} did not respond before the call's deadline"
                 ))),
             }
         };

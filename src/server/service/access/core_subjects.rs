@@ -71,7 +71,7 @@ impl RequestContext {
         let (rights, namespace) = (self.rights()?, namespace_or_default(&spec.namespace));
         let current = gate.control.view().stream(namespace, &spec.name);
         self.require_advisories(spec, current.as_deref())?;
-        self.require_republish(spec, current.as_deref(), gate.control.view().feature_level())?;
+        self.require_republish(spec, current.as_deref())?;
         if rights.mode == AccessMode::Open || self.has(&rights, Permission::core(Action::Manage, namespace, ">")) {
             return Ok(());
         }

@@ -153,7 +153,9 @@ pub(super) fn missing_right(link: &LinkScope, permission: Permission<'_>) -> Opt
             "the link to {cluster:?} needs the right `{}`: add it to `mainstem gateway add {cluster} --allow`",
             right.word()
         ),
-        None => "only a user who logs in to its home cluster can have that right".to_owned(),
+        None => {
+            "only a user who logs in to its home cluster can have that right; create a user in this cluster".to_owned()
+        }
     })
 }
 

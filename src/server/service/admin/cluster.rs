@@ -346,46 +346,15 @@ impl ClusterHandler {
             moves_per_node_max: values.moves_per_node_max,
             default_replicas: values.default_replicas,
         };
-        Ok(v1::SetSettingsResponse {
-            settings: Some(values_of(
-                self.change_settings(context, update, request.request_id).await?,
-            )),
-        })
-    }
-
-    pub async fn update_settings(
-        &self,
-        context: &RequestContext,
-        request: v1::UpdateSettingsRequest,
-    ) -> Result<v1::UpdateSettingsResponse, ServiceError> {
-        let update = pb::UpdateSettings {
-            meta_voters_max: request.meta_voters_max,
-            replace_after_us: request.replace_after_us,
-            moves_per_node_max: request.moves_per_node_max,
-            default_replicas: None,
-        };
-        let settings = self.change_settings(context, update, request.request_id).await?;
-        Ok(v1::UpdateSettingsResponse {
-            settings: Some(v1::ClusterSettings {
-                meta_voters_max: settings.meta_voters_max,
-                replace_after_us: settings.replace_after_us,
-                moves_per_node_max: settings.moves_per_node_max,
-            }),
-        })
-    }
-
-    async fn change_settings(
-        &self,
-        context: &RequestContext,
-        update: pb::UpdateSettings,
-        request_id: String,
-    ) -> Result<Settings, ServiceError> {
         self.admission.ensure_accepting_changes(context, Permission::OPERATE)?;
         if update == pb::UpdateSettings::default() {
             return Err(bad("specify at least one setting to change"));
         }
-        let origin = context.origin(check_request_id(request_id)?);
-        Ok(self.operations.update_settings(update, origin).await?)
+        let origin = context.origin(check_request_id(request.request_id)?);
+        let settings = self.operations.update_settings(update, origin).await?;
+        Ok(v1::SetSettingsResponse {
+            settings: Some(values_of(settings)),
+        })
     }
 
     pub async fn plan(&self, context: &RequestContext, _: v1::PlanRequest) -> Result<v1::PlanResponse, ServiceError> {

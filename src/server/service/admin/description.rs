@@ -42,6 +42,7 @@ pub(super) fn stream_of(
         }
         shard
     });
+    let declared = stream.holds.iter().filter(|hold| !hold.is_awaited());
     v1::Stream {
         spec: Some(stream.spec.clone()),
         stream_id: stream.id.to_string(),
@@ -55,14 +56,12 @@ pub(super) fn stream_of(
         restoring: stream.is_restoring(),
         durability_lowered: stream.is_lowered(),
         next_standby: stream.standby_change.next.clone(),
-        owners: view.describe_owners(stream),
-        retained_for: Vec::from_iter(BTreeSet::from_iter(
-            stream.holds.iter().map(|hold| hold.cluster.clone()),
-        )),
+        retained_for: Vec::from_iter(BTreeSet::from_iter(declared.map(|hold| hold.cluster.clone()))),
         written_in: stream
             .written_elsewhere()
             .map(|copy| copy.cluster.clone())
             .unwrap_or_default(),
+        ..view.describe_original(stream)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstem_protocol::feature::Feature;
+use mainstem_protocol::wire::successor::is_unfinished;
 
 use super::streams::StreamHandler;
 use crate::base::reason;
@@ -24,7 +24,7 @@ const ENFORCE_RETRIES_MAX: usize = 3;
 /// Returns whether an update of `paths` must reach the standby before it succeeds. That includes one without effect, which
 /// may be a retry. But NATS programs repeat their whole declaration at startup, and must start during an outage.
 pub(super) fn needs_standby(old: Option<&StreamSpec>, new: &StreamSpec, paths: &[String]) -> bool {
-    if old.is_none_or(|old| changes_confirmed(old, new)) {
+    if old.is_none_or(|old| changes_confirmed(old, new) || is_unfinished(old) != is_unfinished(new)) {
         return true;
     }
     let is_declaration = UPDATABLE.iter().all(|name| paths.iter().any(|path| path == name));
@@ -122,7 +122,6 @@ impl StreamHandler {
             let Some(standby) = self.required_standby(&stream.spec).filter(|_| !is_exempt) else {
                 return Ok(stream);
             };
-            let has_steps = Feature::StandbyChanges.is_active(self.broker.view().feature_level());
             let update = pb::UpdateStream {
                 spec: Some(StreamSpec {
                     durability: Durability::Mirrored.into(),
@@ -130,7 +129,7 @@ impl StreamHandler {
                     ..stream.spec.clone()
                 }),
                 restore_durability: true,
-                standby_change: has_steps.then(|| pb::StandbyChange {
+                standby_change: Some(pb::StandbyChange {
                     is_unverified: true,
                     ..Default::default()
                 }),
@@ -172,8 +171,6 @@ impl StreamHandler {
                  during an outage, run `mainstem region lower-durability --standby {required}`"
             ),
             None if spec.is_mirrored() => {
-                self.resolver
-                    .require(Feature::MirroredDurability, "mirrored durability")?;
                 let namespace = namespace_or_default(&spec.namespace);
                 spec.standby = self
                     .operations

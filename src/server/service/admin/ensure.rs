@@ -128,18 +128,23 @@ impl StreamHandler {
             && stream.written_elsewhere().is_none()
             && !stream.is_restoring()
             && stream.rescued_revision == 0;
-        if stream.declaration.is_none() && lacks_disabled_setting(stream, &declared) {
+        if stream.declaration.as_ref().is_none_or(|last| last.is_restored) && lacks_disabled_setting(stream, &declared)
+        {
             return Ok(None);
         }
         // Without an earlier declaration, every other difference may be an operator's edit.
         let changed = match &stream.declaration {
-            Some(last) if is_editable => Vec::from_iter(declaration.changes_since(last)),
-            Some(_) | None => Vec::new(),
+            Some(last) => Vec::from_iter(declaration.changes_since(last)),
+            None => Vec::new(),
         };
         let Some(Edit { spec, paths }) = plan(&stream.spec, &declared, &changed) else {
             return Ok(None);
         };
         if !paths.is_empty() {
+            self.resolver.check_writes(stream)?;
+            if !is_editable {
+                return Ok(None);
+            }
             let mut request = v1::UpdateStreamRequest {
                 spec: Some(v1::StreamSpec {
                     target_replicas: 0,
@@ -155,6 +160,7 @@ impl StreamHandler {
         let stream = self.broker.stream(&stream.spec.namespace, &stream.spec.name)?;
         let mut merged = stream.declaration.clone().unwrap_or_default();
         merged.options.extend(declaration.options);
+        merged.is_restored = false;
         if is_editable && stream.declaration.as_ref() != Some(&merged) {
             let update = pb::UpdateStream {
                 declaration: Some(merged),

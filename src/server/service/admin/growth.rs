@@ -9,37 +9,40 @@ use crate::control::view::StreamView;
 use crate::wire::v1::StreamSpec;
 use crate::{NATS_CONFIG_KEY, ServiceError};
 
-fn rejected(why: &str) -> ServiceError {
-    ServiceError::new(reason::BAD_SPEC, format!("shards: {why}"))
-}
-
 impl StreamHandler {
-    /// Checks the conditions on a stream's contents under which it can have `wanted.shards`. The update itself checks
-    /// the settings.
-    pub async fn check_growth(&self, wanted: &StreamSpec) -> Result<(), ServiceError> {
-        self.control.catch_up().await?;
-        let stream = self.resolver.stream(&wanted.namespace, &wanted.name).await?;
-        if !stream.spec.explicit_shards || wanted.shards <= stream.spec.shards {
+    /// Checks the conditions on a stream's contents under which an update of `paths` can add shards, or can enable
+    /// compaction after shards were added. The update itself checks the settings.
+    pub async fn check_growth(&self, wanted: &StreamSpec, paths: &[String]) -> Result<(), ServiceError> {
+        let is_named = |field: &str| paths.iter().any(|path| path == field);
+        if !is_named("shards") && !is_named("compact_after_us") {
             return Ok(());
         }
+        self.control.catch_up().await?;
+        let stream = self.resolver.stream(&wanted.namespace, &wanted.name).await?;
+        let grows = is_named("shards") && stream.spec.explicit_shards && wanted.shards > stream.spec.shards;
+        let was_compacted = stream.spec.compact_after_us.is_some();
+        let starts_compaction = is_named("compact_after_us") && wanted.compact_after_us.is_some() && !was_compacted;
         let mut shards = self.broker.shards_of(&stream, &[])?;
-        if stream.spec.compact_after_us.or(wanted.compact_after_us).is_some() {
+        if (grows && was_compacted) || (starts_compaction && (grows || stream.spec.hashed_shards > 0)) {
             let replicas = self.broker.replicas();
             replicas.all_ready(&mut shards, Consistency::Linearizable).await?;
             if shards.iter().any(|shard| shard.positions().messages > 0) {
-                return Err(rejected(
-                    "a compacted stream must be empty, because a key that moves to another shard would keep its old value forever",
-                ));
+                let field = if grows { "shards" } else { "compact_after_us" };
+                let why = format!(
+                    "{field}: a stream must be empty to combine compaction with added shards, because a key that has \
+                     moved to another shard would keep its old value forever; copy the records to a new stream instead"
+                );
+                return Err(ServiceError::new(reason::BAD_SPEC, why));
             }
         }
-        if let [only] = &shards[..] {
+        if grows && let [only] = &shards[..] {
             let consumers = self.directory.records_of(only).await?;
             let mut specs = consumers.values().filter_map(|record| record.spec.as_ref());
             if let Some(spec) = specs.find(|spec| spec.metadata.contains_key(NATS_CONFIG_KEY)) {
                 let name = &spec.name;
-                return Err(rejected(&format!(
-                    "NATS clients can read only one shard, so first remove their consumer {name:?}"
-                )));
+                let why =
+                    format!("shards: NATS clients can read only one shard, so first remove their consumer {name:?}");
+                return Err(ServiceError::new(reason::BAD_SPEC, why));
             }
         }
         Ok(())
@@ -52,12 +55,7 @@ impl StreamHandler {
         let Some(first) = original.first().filter(|_| !added.is_empty()) else {
             return Ok(());
         };
-        for record in self.directory.records_of(first).await?.values() {
-            let copies = added
-                .iter()
-                .map(|shard| self.directory.copy_to_shard(first, shard, record));
-            try_join_all(copies).await?;
-        }
+        try_join_all(added.iter().map(|shard| self.directory.catch_up(first, shard))).await?;
         Ok(())
     }
 }

@@ -26,7 +26,7 @@ fn endangers(loss: Loss, lease: Duration) -> bool {
     match loss {
         Loss::OlderThan(age_us) => age_us < micros(lease),
         Loss::BeyondBytes(_) | Loss::BeyondMessages(_) => true,
-        Loss::BeyondHistory(_) | Loss::Compacted | Loss::Expired => false,
+        Loss::Scheduled | Loss::BeyondHistory(_) | Loss::Compacted | Loss::Expired => false,
     }
 }
 

@@ -14,6 +14,7 @@ use super::streams::check_request_id;
 use crate::admission::Admission;
 use crate::base::boxed;
 use crate::base::reason;
+use crate::broker::publish::buckets::is_bucket;
 use crate::broker::{Broker, Consistency, namespace_or_default};
 use crate::consume::directory::ConsumerDirectory;
 use crate::control::Control;
@@ -306,9 +307,11 @@ impl MirrorHandler {
             EPOCHS_SKIPPED
         };
         let leaves_gap = Feature::PromotionGap.is_active(self.broker.view().feature_level());
+        let fenced_from_us = self.tokens_after_takeover(&stream);
         let decide = |own: &pb::StreamCopy| {
             if request.force {
                 failover::force_promotion(own, token).map(|mut copy| {
+                    copy.epoch = failover::with_tokens_from(copy.epoch, fenced_from_us);
                     if let Some(epoch) = &mut copy.epoch {
                         epoch.number += skipped;
                         epoch.last_forced = epoch.number;
@@ -559,6 +562,17 @@ impl MirrorHandler {
             .all(|(shard, (_, common))| shard.positions().visible_tail() <= *common))
     }
 
+    /// Returns the time from which a bucket's fencing tokens continue after a takeover without the writer's consent, or 0. The
+    /// mirror may have missed a recreation or a recovery, whose tokens derive from the time too.
+    fn tokens_after_takeover(&self, stream: &StreamView) -> u64 {
+        let is_active = Feature::RisingTokens.is_active(self.broker.view().feature_level());
+        if is_active && is_bucket(&stream.spec) {
+            self.broker.clock().now_us()
+        } else {
+            0
+        }
+    }
+
     #[boxed]
     pub async fn detach_mirror(
         &self,
@@ -569,7 +583,13 @@ impl MirrorHandler {
         let stream = self.resolver.stream(&request.namespace, &request.name).await?;
         context.require_manage(&stream, &[])?;
         let token = rand::random_range(1..=u64::MAX);
-        let detach = |own: &pb::StreamCopy| failover::detach(own, token).map(Some);
+        let fenced_from_us = self.tokens_after_takeover(&stream);
+        let detach = |own: &pb::StreamCopy| {
+            failover::detach(own, token).map(|mut copy| {
+                copy.epoch = failover::with_tokens_from(copy.epoch, fenced_from_us);
+                Some(copy)
+            })
+        };
         let detached = self
             .control
             .streams()

@@ -1,16 +1,20 @@
 //! Recovery of a cluster from its surviving nodes.
 
+mod copies;
+
 use std::sync::Arc;
 
 use crate::admission::Admission;
-use crate::control::Control;
+use crate::broker::tier::Tier;
+use crate::control::operations::Operations;
 use crate::control::recovery::RecoveryError;
 use crate::wire::v1;
 use crate::{Permission, RequestContext, ServiceError};
 
 /// Handles requests that plan or perform a recovery. They work without a quorum, under the last known access rules.
 pub struct RecoveryHandler {
-    pub(crate) control: Arc<Control>,
+    pub(crate) operations: Arc<Operations>,
+    pub(crate) tier: Arc<Tier>,
     pub(crate) admission: Arc<Admission>,
 }
 
@@ -21,8 +25,13 @@ impl RecoveryHandler {
         request: v1::RecoverRequest,
     ) -> Result<v1::RecoverResponse, ServiceError> {
         self.admission.ensure_member(context, Permission::Admin)?;
+        let (control, is_plan) = (self.operations.control(), !request.accept_loss);
         // Each step is idempotent, so it needs no request ID.
-        Ok(self.control.recover(request, context.origin(String::new())).await?)
+        let mut response = control.recover(request, context.origin(String::new())).await?;
+        if is_plan {
+            self.compare_copies(&mut response).await;
+        }
+        Ok(response)
     }
 }
 

@@ -2,9 +2,10 @@
 
 use crate::base::reason::{self, Reason};
 use crate::wire::access::Grant;
+use crate::wire::options::CONSUMER;
 use crate::wire::spec::{self, SpecError};
 use crate::wire::spec_details::Details;
-use crate::wire::{consumer_spec, raised_limits, v1};
+use crate::wire::{consumer_spec, v1};
 use crate::{Permission, RequestContext, ServiceError, StreamHandler};
 
 impl StreamHandler {
@@ -32,9 +33,16 @@ impl StreamHandler {
         };
         if let Some(wanted) = &mut specs.stream {
             manage(&wanted.namespace, &wanted.name)?;
-            let checked = spec::normalise(wanted).and_then(|wanted| spec::for_level(wanted, level));
+            let current = self.broker.stream(&wanted.namespace, &wanted.name);
+            if let Ok(current) = &current
+                && wanted.hashed_shards > 0
+            {
+                spec::check_shard_change(&current.spec, wanted.shards)
+                    .map_err(|error| invalid(reason::BAD_SPEC, error))?;
+            }
+            let checked = spec::normalise(wanted).and_then(|wanted| spec::supported_at(wanted, level));
             *wanted = checked.map_err(|error| invalid(reason::BAD_SPEC, error))?;
-            if let Ok(current) = self.broker.stream(&wanted.namespace, &wanted.name)
+            if let Ok(current) = &current
                 && let Some(error) = spec::permanent_setting_error(&current.spec, wanted)
             {
                 return Err(invalid(reason::BAD_SPEC, error));
@@ -42,7 +50,7 @@ impl StreamHandler {
         }
         if let Some(wanted) = &mut specs.consumer {
             manage(&wanted.namespace, &wanted.stream)?;
-            let checked = raised_limits::check_consumer(wanted, level).and_then(|()| consumer_spec::normalise(wanted));
+            let checked = spec::check_active(CONSUMER, wanted, level).and_then(|()| consumer_spec::normalise(wanted));
             *wanted = checked.map_err(|error| invalid(reason::BAD_CONSUMER, error))?;
         }
         for grant in &specs.grants {

@@ -65,7 +65,7 @@ pub(super) fn redact(context: &RequestContext, namespace: &str, error: AdminErro
 impl StreamHandler {
     /// Checks that the caller may give a stream the subjects and sources in `spec`. `existing` are the sources that the
     /// stream already has.
-    fn require_spec(
+    pub(super) fn require_spec(
         &self,
         context: &RequestContext,
         spec: &v1::StreamSpec,
@@ -159,7 +159,7 @@ impl StreamHandler {
         );
         self.resolver.check_writes(&stream)?;
         self.require_spec(context, &stream.spec, &[])?;
-        context.require_republish(&stream.spec, None, view.feature_level())?;
+        context.require_republish(&stream.spec, None)?;
         let origin = Origin::step_of(context.actor());
         let update = pb::UpdateStream {
             owners: Some(

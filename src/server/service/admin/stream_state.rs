@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
-
 use super::access::VIEW_QUOTA_ACTIONS;
 use super::stream_access::is_visible;
 use crate::control::reports::ClusterState;
@@ -12,11 +10,6 @@ use crate::wire::v1;
 use crate::{Permission, RequestContext, Service};
 
 impl Service {
-    /// Returns whether the cluster version has a feature.
-    pub fn supports(&self, feature: Feature) -> bool {
-        feature.is_active(self.broker.view().feature_level())
-    }
-
     /// Describes a stream that the caller has looked up. Also returns when its first shard's leader was elected.
     pub async fn describe_with_election(&self, stream: &StreamView) -> (v1::Stream, Option<u64>) {
         let (mut described, groups) = self.streams.describe_with_groups(&[stream]).await;
@@ -44,8 +37,6 @@ impl Service {
             .iter()
             .filter_map(|place| cluster.shard(place.group, place.shard.get()));
         let bytes: u64 = states.map(|state| state.bytes).sum();
-        // Older nodes may not report consumers.
-        let reports_consumers = self.supports(Feature::JetStreamRules);
         let count = |stream: &Arc<StreamView>| {
             let (place, spec) = (stream.shards.first()?, &stream.spec);
             let Some(state) = cluster.shard(place.group, place.shard.get()) else {
@@ -55,7 +46,7 @@ impl Service {
                 .consumers
                 .iter()
                 .filter(|consumer| context.may_see_consumer(&spec.namespace, &spec.name, &consumer.filters));
-            (reports_consumers && !state.consumers_omitted).then(|| visible.count())
+            (!state.consumers_omitted).then(|| visible.count())
         };
         (bytes, streams.iter().map(count).collect())
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use mainstem_protocol::feature::Feature;
+use mainstem_protocol::wire::successor::{RETURN_SUBJECTS, TAKE_SUBJECTS};
 use prost::{Message, length_delimiter_len};
 
 use super::declare::Declaration;
@@ -24,6 +25,7 @@ use crate::control::Control;
 use crate::control::PurgeUpto;
 use crate::control::operations::{Operations, StandbyNeed};
 use crate::control::reports::ClusterState;
+use crate::control::successor::SubjectOwner;
 use crate::control::view::StreamView;
 use crate::model::access::SYSTEM_NAMESPACE;
 use crate::model::limits::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX, REQUEST_ID_BYTES_MAX};
@@ -199,17 +201,22 @@ impl StreamHandler {
         let permission = Permission::stream(Action::Manage, &spec.namespace, &spec.name);
         self.admission.ensure_accepting_changes(context, permission)?;
         let mut paths = request.update_mask.map(|m| m.paths).unwrap_or_default();
-        if paths == ["owner"] {
-            let stream = Some(self.describe(&*self.adopt(context, &spec).await?).await);
+        let exchange =
+            |owner| self.exchange_subjects(context, &spec, (&request.stream_id, request.expected_revision), owner);
+        let amended = match &paths[..] {
+            [path] if path == "owner" => Some(self.adopt(context, &spec).await?),
+            [path] if path == "awaited_copies" => Some(self.release(context, &spec).await?),
+            [path] if path == TAKE_SUBJECTS => Some(exchange(SubjectOwner::Successor).await?),
+            [path] if path == RETURN_SUBJECTS => Some(exchange(SubjectOwner::Predecessor).await?),
+            _ => None,
+        };
+        if let Some(stream) = amended {
+            let stream = Some(self.describe(&stream).await);
             return Ok(v1::UpdateStreamResponse { stream });
         }
         self.require_update(context, &spec, &paths).await?;
-        self.check_older_mirrors(&spec, &paths).await?;
         self.check_held_locks(&spec, &paths).await?;
-        let names_shards = paths.iter().any(|path| path == "shards");
-        if names_shards {
-            self.check_growth(&spec).await?;
-        }
+        self.check_growth(&spec, &paths).await?;
         let has_new_standby = self.update_standby(&mut spec, &mut paths).await?;
         let old = self.broker.stream(&spec.namespace, &spec.name).ok();
         if old.as_ref().is_some_and(|stream| stream.is_restoring()) {
@@ -232,7 +239,7 @@ impl StreamHandler {
         if paths.iter().any(|path| path == "sources") {
             self.operations.place_holds(&stream).await;
         }
-        if names_shards {
+        if paths.iter().any(|path| path == "shards") {
             self.extend_consumers(&stream)
                 .await
                 .map_err(ServiceError::partly_applied)?;
@@ -338,10 +345,6 @@ impl StreamHandler {
             Some(Upto::Keep(n)) => PurgeUpto::Keep(n),
             Some(Upto::OnlySequence(n)) => PurgeUpto::Only(Sequence::new(n)),
         };
-        if matches!(upto, PurgeUpto::Only(_)) {
-            self.resolver
-                .require(Feature::MessageDeletion, "removing a single message")?;
-        }
         let shards = self.shards_to_purge(context, &request).await?;
         if matches!(upto, PurgeUpto::Only(_)) && (shards.len() != 1 || !request.filter.is_empty()) {
             let what = "to remove a single message, specify exactly one shard and no filter";
@@ -491,6 +494,16 @@ impl StreamHandler {
         }
     }
 
+    /// Makes a new compacted stream compare keys, so that no message replaces one that has another key.
+    fn with_compaction_default(&self, mut spec: v1::StreamSpec) -> v1::StreamSpec {
+        let existing = self
+            .broker
+            .view()
+            .stream(namespace_or_default(&spec.namespace), &spec.name);
+        spec.compact_by_key |= spec.compact_after_us.is_some() && existing.is_none();
+        spec
+    }
+
     /// Adds the server's defaults to the spec of a key-value bucket that is about to be created. Other specs are
     /// returned unchanged.
     pub(crate) async fn with_bucket_defaults(&self, mut spec: v1::StreamSpec) -> Result<v1::StreamSpec, ServiceError> {
@@ -505,11 +518,10 @@ impl StreamHandler {
             Ok(stream) => inherit_defaults(&mut spec, &stream.spec),
             Err(error) if error.reason != reason::STREAM_NOT_FOUND => return Err(error),
             Err(_) => {
-                let level = self.broker.view().feature_level();
-                if Feature::MarkerExpiry.is_active(level) && needs_marker_policy(&spec) {
+                if needs_marker_policy(&spec) {
                     set_marker_policy(&mut spec, None);
                 }
-                if Feature::BucketIds.is_active(level) && has_client_id_limit(&spec) {
+                if has_client_id_limit(&spec) {
                     spec.duplicate_ids_max = None;
                 }
             }

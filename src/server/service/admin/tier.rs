@@ -1,11 +1,8 @@
 //! Configuration, verification and maintenance of the cluster's tier.
 
-use mainstem_protocol::feature::Feature;
-
 use super::integrity::IntegrityHandler;
 use crate::base::{boxed, reason};
 use crate::broker::error::ReadError;
-use crate::control::Control;
 use crate::wire::outline::cluster_folder;
 use crate::wire::{internal as pb, v1};
 use crate::{Permission, RequestContext, ServiceError};
@@ -17,20 +14,10 @@ fn no_tier() -> ServiceError {
     )
 }
 
-/// Fails unless the cluster supports `TierService`. Afterwards, the node has the current catalog.
-pub(super) async fn require_recovery(control: &Control) -> Result<(), ServiceError> {
-    control.catch_up().await?;
-    if Feature::TierRecovery.is_active(control.view().feature_level()) {
-        return Ok(());
-    }
-    let message = "this operation on the tier needs cluster version 6; see `mainstem cluster upgrade`";
-    Err(ServiceError::new(reason::UPGRADE_BLOCKED, message))
-}
-
 impl IntegrityHandler {
     async fn admit_administrator(&self, context: &RequestContext) -> Result<(), ServiceError> {
         self.admission.ensure_accepting_changes(context, Permission::Admin)?;
-        require_recovery(&self.control).await
+        Ok(self.control.catch_up().await?)
     }
 
     async fn update_tier(&self, context: &RequestContext, update: pb::UpdateTier) -> Result<(), ServiceError> {
@@ -69,12 +56,6 @@ impl IntegrityHandler {
     ) -> Result<v1::SetTierResponse, ServiceError> {
         self.admission.ensure_accepting_changes(context, Permission::Admin)?;
         let current = self.current_tier().await?;
-        if !Feature::Tiering.is_active(self.control.view().feature_level()) {
-            return Err(ServiceError::new(
-                reason::BAD_SETTINGS,
-                "a tier needs cluster version 5; see `mainstem cluster upgrade`",
-            ));
-        }
         let is_moving = current.as_ref().is_some_and(|tier| !tier.next_location.is_empty());
         let mut update = pb::UpdateTier {
             delete_after_us: request.delete_after_us,

@@ -3,12 +3,11 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use mainstem_protocol::feature::Feature;
 
 use super::start::check_start;
 use super::{ResolvedConsumer, query_by_name, shard_report, unexpected};
 use crate::admission::Admission;
-use crate::base::{abbreviate_list, boxed, reason};
+use crate::base::{boxed, reason};
 use crate::broker::Broker;
 use crate::consume::directory::ConsumerDirectory;
 use crate::control::Control;
@@ -17,6 +16,8 @@ use crate::model::limits::PAGE_SIZE_MAX;
 use crate::outgoing::RESPONSE_BYTES_MAX;
 use crate::resolver::StreamResolver;
 use crate::wire::consumer_spec::RECORDS_PER_QUERY;
+use crate::wire::options::CONSUMER;
+use crate::wire::spec::check_active;
 use crate::wire::v1::{self, Action, ConsumerSharing};
 use crate::wire::{consumer_spec, internal as pb};
 use crate::{AuditLog, Permission, RequestContext, ServiceError, Subjects};
@@ -30,8 +31,6 @@ use pb::relay_consumer_set::Conflict;
 const EPHEMERAL_US_MAX: u64 = 300_000_000;
 /// Maximum number of retries when a create races with a change or deletion of the consumer.
 const CREATE_RETRIES_MAX: usize = 5;
-/// Maximum number of sequences that a consumer of a work queue revisits in a shard. One log entry queues them all.
-const REVISIT_MAX: u64 = 1 << 24;
 /// Space in a list response for the next page token.
 const PAGE_OVERHEAD: usize = 1 << 10;
 
@@ -66,10 +65,9 @@ impl ConsumerHandler {
             permission = Permission::on(Action::Consume, &spec.namespace, &spec.stream, subjects);
         }
         self.admission.ensure_accepting_changes(context, permission)?;
-        self.resolver.require(Feature::Consumers, "a consumer")?;
         let spec =
             consumer_spec::normalise(&spec).map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
-        crate::wire::raised_limits::check_consumer(&spec, self.broker.view().feature_level())
+        check_active(CONSUMER, &spec, self.broker.view().feature_level())
             .map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
         let (stream, mut shards, found) = self
             .directory
@@ -315,155 +313,9 @@ impl ConsumerHandler {
         }
     }
 
-    #[boxed]
-    pub async fn update_consumer(
-        &self,
-        context: &RequestContext,
-        request: v1::UpdateConsumerRequest,
-    ) -> Result<v1::UpdateConsumerResponse, ServiceError> {
-        let wanted = request.spec.unwrap_or_default();
-        let permission = Permission::stream(Action::Manage, &wanted.namespace, &wanted.stream);
-        self.admission.ensure_accepting_changes(context, permission)?;
-        // Catch up with the catalog, because the stream may have been removed and created again.
-        self.control.catch_up().await?;
-        let mut resolved = self
-            .directory
-            .consumer(&wanted.namespace, &wanted.stream, &wanted.name)
-            .await?;
-        context.require_manage(&resolved.stream, resolved.filters())?;
-        self.directory.check_active(&resolved)?;
-        let now = resolved.record.revision;
-        if request.expected_revision.is_some_and(|expected| expected != now) {
-            return Err(conflict_error(Conflict::Revision(now)));
-        }
-        let spec = consumer_spec::apply_mask(&resolved.spec(), &wanted, &request.paths);
-        let mut spec = spec.map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
-        if request
-            .paths
-            .iter()
-            .any(|path| path == "ack_wait_us" || path == "backoff_us")
-        {
-            spec = consumer_spec::with_ack_wait_rule(spec, self.broker.view().feature_level());
-        }
-        crate::wire::raised_limits::check_consumer(&spec, self.broker.view().feature_level())
-            .map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
-        context.require_deliver_subject(&wanted.namespace, &spec, resolved.record.spec.as_ref())?;
-        if spec.filters != resolved.filters() || spec.headers_only != resolved.spec().headers_only {
-            context.require_manage(&resolved.stream, &spec.filters)?;
-            self.check_filter_edit(&mut resolved, &spec).await?;
-            self.directory.list_edit(&mut resolved.record);
-            resolved.record.filter_revision = now + 1;
-        }
-        resolved.record.spec = Some(spec);
-        let (target, detail) = (resolved.audit_target(), request.paths.join(", "));
-        self.audit.record(context, "consumer.update", target, detail).await?;
-        self.directory.next_revision(&mut resolved.record);
-        Ok(v1::UpdateConsumerResponse {
-            consumer: Some(self.commit_change(&resolved).await?),
-        })
-    }
-
-    /// Stores an edit or a reset in every shard, and describes the consumer once the standby has it too.
-    async fn commit_change(&self, resolved: &ResolvedConsumer) -> Result<v1::Consumer, ServiceError> {
-        if let Some(conflict) = self.directory.set_consumer(&resolved.shards, &resolved.record).await? {
-            return Err(conflict_error(conflict));
-        }
-        self.await_standby(resolved).await?;
-        Ok(self.directory.describe_consumer(resolved).await)
-    }
-
-    async fn await_standby(&self, resolved: &ResolvedConsumer) -> Result<(), ServiceError> {
+    pub(super) async fn await_standby(&self, resolved: &ResolvedConsumer) -> Result<(), ServiceError> {
         let need = StandbyNeed::Consumer(&resolved.record);
         self.resolver.await_standby(&resolved.stream, need).await
-    }
-
-    /// Checks that the cluster can change the filters of a consumer. In a work queue, a consumer that gains subjects
-    /// must revisit the messages that it has skipped.
-    async fn check_filter_edit(
-        &self,
-        resolved: &mut ResolvedConsumer,
-        new: &v1::ConsumerSpec,
-    ) -> Result<(), ServiceError> {
-        if !Feature::ConsumerFilterEdits.is_active(self.broker.view().feature_level()) {
-            let why = "changing filters or headers_only needs cluster version 4; see `mainstem cluster upgrade`";
-            return Err(ServiceError::new(reason::BAD_CONSUMER, why));
-        }
-        let is_queue = resolved.stream.spec.retention() == v1::RetentionPolicy::WorkQueue;
-        if !is_queue || !consumer_spec::adds_subjects(&resolved.spec(), new) {
-            return Ok(());
-        }
-        let starts = self
-            .directory
-            .starts_of(&resolved.stream, &mut resolved.shards, new, None)
-            .await?;
-        let shards = self.directory.report_consumer(resolved, false).await.shards;
-        let floors = resolved
-            .shards
-            .iter()
-            .zip(starts)
-            .map(|(access, start)| access.positions().floor.get().max(start));
-        let obstacle = if new.sharing() == ConsumerSharing::Keyed {
-            "it is keyed"
-        } else if new.ack() == v1::AckPolicy::All {
-            "its acks are cumulative"
-        } else if resolved.stream.written_elsewhere().is_some() {
-            "the stream is a mirror"
-        } else if floors
-            .zip(shards)
-            .any(|(floor, shard)| shard.next.saturating_sub(floor) > REVISIT_MAX)
-        {
-            "it is too far ahead of the oldest message"
-        } else {
-            return Ok(());
-        };
-        let why = format!(
-            "filters: the consumer cannot return to the queued messages of the added subjects, because {obstacle}; \
-             delete it and create it again, which loses no message of a work queue"
-        );
-        Err(ServiceError::new(reason::BAD_CONSUMER, why))
-    }
-
-    #[boxed]
-    pub async fn reset_consumer(
-        &self,
-        context: &RequestContext,
-        request: v1::ResetConsumerRequest,
-    ) -> Result<v1::ResetConsumerResponse, ServiceError> {
-        let permission = Permission::stream(Action::Manage, &request.namespace, &request.stream);
-        self.admission.ensure_accepting_changes(context, permission)?;
-        self.control.catch_up().await?;
-        let mut resolved = self
-            .directory
-            .consumer(&request.namespace, &request.stream, &request.name)
-            .await?;
-        context.require_manage(&resolved.stream, resolved.filters())?;
-        self.directory.check_active(&resolved)?;
-        let now = resolved.record.revision;
-        if let Some(expected) = request.revision.filter(|meant| *meant != now) {
-            let is_repeated = resolved.record.reset_revision == expected.saturating_add(1);
-            if !is_repeated || resolved.record.reset_start != request.start {
-                return Err(conflict_error(Conflict::Revision(now)));
-            }
-            // This is a retry, and the first attempt may not have reached every shard.
-            return Ok(v1::ResetConsumerResponse {
-                consumer: Some(self.commit_change(&resolved).await?),
-            });
-        }
-        check_start(&resolved.stream, &resolved.spec(), request.start.as_ref())?;
-        self.directory.choose_reset_starts(&mut resolved, request.start).await?;
-        let detail = format!(
-            "to sequences {}",
-            abbreviate_list(resolved.record.starts.iter().map(u64::to_string), 8)
-        );
-        self.audit
-            .record(context, "consumer.reset", resolved.audit_target(), detail)
-            .await?;
-        self.directory.list_edit(&mut resolved.record);
-        self.directory.next_revision(&mut resolved.record);
-        resolved.record.reset_revision = resolved.record.revision;
-        Ok(v1::ResetConsumerResponse {
-            consumer: Some(self.commit_change(&resolved).await?),
-        })
     }
 
     #[boxed]

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use mainstem_protocol::feature::Feature;
 
 pub(super) use self::page::{Page, ranges_of};
 pub(super) use self::waiting::claim_wait;
@@ -80,7 +79,7 @@ pub(super) struct Claimer {
     revision: u64,
     /// The session ID, or 0 for a unary request.
     session: u64,
-    /// The ID and retry count of a unary request. `None` for a session and below feature level 4.
+    /// The ID and retry count of a unary request. `None` for a session.
     request: Option<(u64, u32)>,
     number: u64,
     has_filters: bool,
@@ -150,8 +149,7 @@ impl Claimer {
             consumer: consumer.id,
             revision: consumer.revision,
             session,
-            request: (session == 0 && Feature::ConsumerCalls.is_active(broker.view().feature_level()))
-                .then(|| (rand::random(), 0)),
+            request: (session == 0).then(|| (rand::random(), 0)),
             number: 0,
             has_filters,
             window: if has_filters { WINDOW_MIN } else { 0 },

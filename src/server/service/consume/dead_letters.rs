@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
 use prost::Message as _;
 
 use super::admin::conflict_error;
@@ -225,7 +224,7 @@ impl DeadLetterHandler {
         let awaits_standby = || view.stream_by_id(stream).is_some_and(|stream| stream.awaits_standby());
         let has_links = view.cluster().is_some_and(|cluster| !cluster.remotes.is_empty());
         // Any mirror can become the standby. A replay that finds nothing may repeat one that the standby does not have.
-        let may_be_missed = has_links && settled > 0 && Feature::CompleteCopies.is_active(view.feature_level());
+        let may_be_missed = has_links && settled > 0;
         if !may_be_missed && !awaits_standby() {
             return Ok(());
         }

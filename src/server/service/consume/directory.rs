@@ -1,11 +1,11 @@
-//! Reads and writes a consumer's record (its stored definition) in all shards of its stream.
+//! Reads a consumer's record (its stored definition) from the shards of its stream, and prepares its changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use mainstem_protocol::feature::Feature;
 
+use super::sets::SetCopies;
 use super::start::{check_start_time, check_within_tail, depends_on_floor};
 use super::{ResolvedConsumer, not_found, query_by_name, shard_report, unexpected};
 use crate::ServiceError;
@@ -23,28 +23,16 @@ use crate::wire::consumer_spec::RECORDS_PER_QUERY;
 use crate::wire::{internal as pb, v1};
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as ConsumerResponse;
-use pb::relay_consumer_set::Conflict;
 
 /// Maximum number of subjects per shard for a consumer that starts with the last message of each subject.
 const LAST_PER_SUBJECT_MAX: usize = 100_000;
-
-/// Returns the error for a consumer change that is committed in the stream's first shard but has not reached the shards
-/// in `silent`.
-fn not_settled(silent: &[u32]) -> ServiceError {
-    let shards: Vec<String> = silent.iter().map(u32::to_string).collect();
-    let message = format!(
-        "the change is made, but shards {} have not responded: they receive it within a minute after they are back, \
-         or when you repeat it; until then, interest retention keeps no messages there for a new consumer",
-        shards.join(", ")
-    );
-    ServiceError::new(reason::NOT_SETTLED, message)
-}
 
 /// Looks up and changes consumers. The stream's first shard is authoritative, so a change is applied there before the
 /// other shards.
 pub(crate) struct ConsumerDirectory {
     pub broker: Arc<Broker>,
     pub resolver: Arc<StreamResolver>,
+    pub copies: SetCopies,
 }
 
 impl ConsumerDirectory {
@@ -184,48 +172,16 @@ impl ConsumerDirectory {
         self.check_active(resolved)
     }
 
-    /// Copies a consumer from the first shard to another shard. It is looked up again, because a `listed` record has no
-    /// start positions.
-    pub async fn copy_to_shard(
-        &self,
-        first: &ShardAccess,
-        access: &ShardAccess,
-        listed: &pb::ConsumerRecord,
-    ) -> Result<(), ServiceError> {
-        let query = query_by_name(&listed.spec.as_ref().ok_or_else(unexpected)?.name);
-        let found = self.query_consumers(first, query).await?.consumers.pop();
-        if let Some(consumer) = found.and_then(|found| found.consumer)
-            && self.set_in_shard(access, &consumer).await?.is_some()
-            && !self.is_removed(access, consumer.id).await?
-        {
-            return Err(not_settled(&[access.place.index]));
-        }
-        Ok(())
-    }
-
     /// Lists a reset or a filter edit in the record, so that a shard can undo it if a forced promotion loses it.
     pub fn list_edit(&self, record: &mut pb::ConsumerRecord) {
-        if Feature::CompleteCopies.is_active(self.broker.view().feature_level()) {
-            record.list_edit(rand::random_range(1..=u64::MAX));
-        }
+        record.list_edit(rand::random_range(1..=u64::MAX));
     }
 
     /// Gives a changed record its next revision.
     pub fn next_revision(&self, record: &mut pb::ConsumerRecord) {
         record.revision += 1;
-        if Feature::CompleteCopies.is_active(self.broker.view().feature_level()) {
-            record.change_token = rand::random_range(1..=u64::MAX);
-            record.changed_us = self.broker.clock().now_us();
-        }
-    }
-
-    /// Writes a consumer's record to one shard.
-    pub async fn set_in_shard(
-        &self,
-        access: &ShardAccess,
-        consumer: &pb::ConsumerRecord,
-    ) -> Result<Option<Conflict>, ServiceError> {
-        self.send_set(access, self.set_command(access, consumer).await?).await
+        record.change_token = rand::random_range(1..=u64::MAX);
+        record.changed_us = self.broker.clock().now_us();
     }
 
     /// Returns the command that writes a consumer's record to a shard.
@@ -234,120 +190,18 @@ impl ConsumerDirectory {
         access: &ShardAccess,
         consumer: &pb::ConsumerRecord,
     ) -> Result<pb::SetConsumer, ServiceError> {
-        let spec = consumer.spec.clone().unwrap_or_default();
-        let next = consumer.starts.get(access.place.index as usize);
-        // All messages of a shard that was added after the starts were chosen are newer than those.
-        let next = next.copied().unwrap_or(u64::from(!consumer.starts.is_empty()));
-        let (earlier, earlier_keys) = if spec.last_per_subject {
-            self.last_messages(access, &spec, next).await?
-        } else {
-            Default::default()
-        };
-        let mut consumer = consumer.clone();
-        if access.place.index > 0 {
-            consumer.starts.clear();
-            consumer.created_starts.clear();
+        let mut set = pb::SetConsumer::for_shard(consumer.clone(), access.place.index);
+        set.shard_id = access.place.shard.get();
+        if let Some(spec) = consumer.spec.as_ref().filter(|spec| spec.last_per_subject) {
+            (set.earlier, set.earlier_keys) = self.last_messages(access, spec, set.next).await?;
         }
-        Ok(pb::SetConsumer {
-            shard_id: access.place.shard.get(),
-            consumer: Some(consumer),
-            next,
-            earlier,
-            earlier_keys,
-            undoes_lost_changes: Feature::CompleteCopies.is_active(self.broker.view().feature_level()),
-            ..pb::SetConsumer::default()
-        })
-    }
-
-    /// Proposes `set`. The first shard decides the conflicts that another shard reports.
-    pub async fn send_set(
-        &self,
-        access: &ShardAccess,
-        mut set: pb::SetConsumer,
-    ) -> Result<Option<Conflict>, ServiceError> {
-        let id = set.consumer.as_ref().ok_or_else(unexpected)?.id;
-        loop {
-            let conflict = match self
-                .broker
-                .consumers()
-                .consumer_request(access, What::Set(set.clone()))
-                .await?
-            {
-                ConsumerResponse::Set(set) => set.conflict,
-                ConsumerResponse::NoConsumer(_) => return Err(ReadError::Removed.into()),
-                ConsumerResponse::Elsewhere(_)
-                | ConsumerResponse::Checkpoints(_)
-                | ConsumerResponse::Standby(_)
-                | ConsumerResponse::Consumed(_)
-                | ConsumerResponse::Removed(_)
-                | ConsumerResponse::Consumers(_) => {
-                    return Err(unexpected());
-                }
-            };
-            let replaces = match conflict {
-                // The first shard has seen both namesakes, and kept at most one.
-                Some(Conflict::Exists(other)) if access.place.index > 0 => other.id,
-                // A forced promotion, a recovery or a restore can discard a removal that this shard has applied.
-                Some(Conflict::Removed(_)) if access.place.index > 0 && set.undoes_lost_changes => id,
-                conflict @ (Some(_) | None) => return Ok(conflict),
-            };
-            if self.is_removed(access, id).await? {
-                return Ok(Some(Conflict::Removed(true)));
-            }
-            set.replaces = replaces;
-        }
-    }
-
-    /// Returns `true` if the consumer has been deleted, according to the stream's first shard, which is authoritative.
-    async fn is_removed(&self, access: &ShardAccess, id: u64) -> Result<bool, ServiceError> {
-        let stream = self.broker.view().stream_of(access.place.shard);
-        let first = self.broker.shards_of(&*stream.ok_or_else(unexpected)?, &[0])?;
-        let look = pb::RelayConsumerLook {
-            ids: vec![id],
-            ..pb::RelayConsumerLook::default()
-        };
-        let found = self
-            .query_consumers(first.first().ok_or_else(unexpected)?, look)
-            .await?;
-        Ok(found.missing.contains(&id))
-    }
-
-    /// Writes a consumer's record to all shards. The first shard decides whether the change is valid. It also stores
-    /// the start positions for the other shards, so that an unreachable shard can be updated later.
-    pub async fn set_consumer(
-        &self,
-        shards: &[ShardAccess],
-        consumer: &pb::ConsumerRecord,
-    ) -> Result<Option<Conflict>, ServiceError> {
-        let (first, others) = shards.split_first().ok_or_else(unexpected)?;
-        if let Some(conflict) = self.set_in_shard(first, consumer).await? {
-            return Ok(Some(conflict));
-        }
-        let others = others.iter().map(async |access| {
-            let set = self.set_in_shard(access, consumer).await;
-            set.map_err(|_| access.place.index)
-        });
-        let (mut conflict, mut silent) = (None, Vec::new());
-        for result in join_all(others).await {
-            match result {
-                // The only possible conflict here is a deletion after the first shard was updated.
-                Ok(other) => conflict = conflict.or(other),
-                Err(index) => silent.push(index),
-            }
-        }
-        if conflict.is_some() || silent.is_empty() {
-            Ok(conflict)
-        } else {
-            Err(not_settled(&silent))
-        }
+        Ok(set)
     }
 
     /// Returns the value of `starts_in_epoch` for start sequences that are chosen now.
     pub fn current_epoch(&self, stream: &StreamView) -> Option<u64> {
         let epoch = stream.copy.as_ref().and_then(|copy| copy.epoch).unwrap_or_default();
-        Feature::CompleteCopies
-            .is_active(self.broker.view().feature_level())
-            .then_some(epoch.mark)
+        Some(epoch.mark)
     }
 
     /// Sets the record's start sequences for a reset to `start`, or to the consumer's original start.
@@ -495,45 +349,6 @@ impl ConsumerDirectory {
             created_us: resolved.record.created_us,
             reset_revision: resolved.record.reset_revision,
             spec: Some(spec),
-        }
-    }
-
-    /// Deletes a consumer. The deletion takes effect when the stream's first shard commits it. If another shard misses
-    /// the deletion, periodic reconciliation repeats it there.
-    pub async fn remove_consumer(&self, shards: &[ShardAccess], consumer: u64) -> Result<(), ServiceError> {
-        let (first, others) = shards.split_first().ok_or_else(unexpected)?;
-        self.remove_from(first, consumer).await?;
-        for removed in join_all(others.iter().map(|access| self.remove_from(access, consumer))).await {
-            if let Err(error) = removed {
-                tracing::debug!(
-                    consumer,
-                    why = error.message,
-                    "failed to delete a consumer from a shard; will retry"
-                );
-            }
-        }
-        Ok(())
-    }
-
-    pub async fn remove_from(&self, access: &ShardAccess, consumer: u64) -> Result<(), ServiceError> {
-        let remove = pb::RemoveConsumer {
-            shard_id: access.place.shard.get(),
-            consumer,
-        };
-        match self
-            .broker
-            .consumers()
-            .consumer_request(access, What::Remove(remove))
-            .await?
-        {
-            ConsumerResponse::Removed(_) => Ok(()),
-            ConsumerResponse::NoConsumer(_) => Err(ReadError::Removed.into()),
-            ConsumerResponse::Elsewhere(_)
-            | ConsumerResponse::Checkpoints(_)
-            | ConsumerResponse::Standby(_)
-            | ConsumerResponse::Consumed(_)
-            | ConsumerResponse::Set(_)
-            | ConsumerResponse::Consumers(_) => Err(unexpected()),
         }
     }
 }

@@ -89,8 +89,9 @@ impl ConsumerHandler {
         };
         let mut consumer = find().await?;
         context.require_consumer(&declared.namespace, &declared.stream, consumer.filters())?;
-        let is_editable = self.directory.check_active(&consumer).is_ok();
-        let declaration = self.declaration((requested, &declared), true).filter(|_| is_editable);
+        let editable = self.directory.check_active(&consumer);
+        let is_editable = editable.is_ok();
+        let declaration = self.declaration((requested, &declared), true);
         // Without an earlier declaration, every difference may be an operator's edit.
         let changed = match (&declaration, &consumer.record.declaration) {
             (Some(new), Some(last)) => Vec::from_iter(new.changes_since(last).chain(new.withdrawals_since(last))),
@@ -100,6 +101,7 @@ impl ConsumerHandler {
             return Ok(None);
         };
         if !paths.is_empty() {
+            editable?;
             let request = v1::UpdateConsumerRequest {
                 spec: Some(requested.clone()),
                 paths,
@@ -109,7 +111,7 @@ impl ConsumerHandler {
             consumer = find().await?;
         }
         let last = consumer.record.declaration.as_ref().map(|last| &last.options);
-        if declaration.as_ref().is_some_and(|new| Some(&new.options) != last) {
+        if is_editable && declaration.as_ref().is_some_and(|new| Some(&new.options) != last) {
             consumer.record.declaration = declaration;
             self.directory.next_revision(&mut consumer.record);
             if let Some(conflict) = self.directory.set_consumer(&consumer.shards, &consumer.record).await? {

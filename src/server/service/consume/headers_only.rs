@@ -13,12 +13,8 @@ pub(super) fn without_payloads(delivery: Delivery) -> Result<Delivery, ReadError
         let record = record.map_err(|error| damaged(error.to_string()))?;
         let headers: Vec<_> = record.headers.into_iter().collect();
         let fields = RecordFields {
-            subject: record.subject,
-            key: record.key,
-            message_id: record.message_id,
-            event_time: record.event_time,
-            headers: &headers,
             payload: &[],
+            ..record.with_headers(&headers)
         };
         builder.push(&fields).map_err(|error| damaged(error.to_string()))?;
     }

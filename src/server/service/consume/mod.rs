@@ -4,10 +4,12 @@
 //! shard, and then to the other shards. See `docs/internals/consumers.md`.
 
 mod admin;
+mod changes;
 mod claimer;
 mod cumulative_acks;
 mod dead_letters;
 pub(super) mod directory;
+mod edits;
 mod ensure;
 mod flow;
 mod headers_only;
@@ -16,9 +18,11 @@ pub(super) mod pull;
 mod reconcile;
 mod recovered;
 mod session;
+mod sets;
 mod start;
 mod tokens;
 mod unary;
+mod version6;
 mod work;
 
 use std::sync::Arc;

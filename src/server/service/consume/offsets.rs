@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{ConsumerHandler, not_found, query_by_name, unexpected};
 use crate::base::boxed;
 use crate::base::reason;
-use crate::broker::Consistency;
+use crate::broker::{Consistency, ShardAccess};
 use crate::wire::consumer_spec::RECORDS_PER_QUERY;
 use crate::wire::internal::{self as pb, relay_consumer::What, relay_consumer_answer::Result as ConsumerResponse};
 use crate::wire::kafka::consumer_name;
@@ -111,19 +111,17 @@ impl GroupOffsets<'_> {
 
     pub async fn get(&self, shard: u32) -> Result<Option<pb::CommittedOffset>, ServiceError> {
         let access = self.handler.broker.shard(&self.stream, shard)?;
-        let found = self
-            .handler
-            .directory
-            .query_consumers(&access, query_by_name(&self.name))
-            .await?
-            .consumers
-            .pop();
-        let found = found.filter(|found| {
-            found
-                .consumer
-                .as_ref()
-                .is_some_and(|record| record.id == self.record.id)
-        });
+        let directory = &self.handler.directory;
+        let mut found = self.find_in(&access).await?;
+        // The offset is valid only under the first shard's record, which a promoted or recovered shard may not have adopted yet.
+        let record = found.as_ref().and_then(|found| found.consumer.as_ref());
+        let is_current = record.is_some_and(|record| record.fingerprint() == self.record.fingerprint());
+        if !is_current && shard > 0 && directory.has_versions() {
+            directory
+                .catch_up(&self.handler.broker.shard(&self.stream, 0)?, &access)
+                .await?;
+            found = self.find_in(&access).await?;
+        }
         let is_known = found.is_some();
         if let Some(committed) = found.and_then(|found| found.committed) {
             return Ok(Some(committed));
@@ -145,6 +143,23 @@ impl GroupOffsets<'_> {
             ..Default::default()
         });
         Ok(start)
+    }
+
+    async fn find_in(&self, access: &ShardAccess) -> Result<Option<pb::ConsumerFigures>, ServiceError> {
+        let query = query_by_name(&self.name);
+        let found = self
+            .handler
+            .directory
+            .query_consumers(access, query)
+            .await?
+            .consumers
+            .pop();
+        Ok(found.filter(|found| {
+            found
+                .consumer
+                .as_ref()
+                .is_some_and(|record| record.id == self.record.id)
+        }))
     }
 
     #[boxed]
@@ -190,7 +205,7 @@ impl GroupOffsets<'_> {
             // Another member's commit is still creating the consumer, or was interrupted.
             handler
                 .directory
-                .copy_to_shard(&handler.broker.shard(stream, 0)?, &access, &self.record)
+                .catch_up(&handler.broker.shard(stream, 0)?, &access)
                 .await?;
             response = send().await?;
         }

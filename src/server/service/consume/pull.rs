@@ -8,8 +8,6 @@ mod priority;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstem_protocol::feature::Feature;
-
 use super::claimer::{ClaimError, ClaimedBatch, Claimer, Page, claim_wait, ranges_of};
 use super::unary::acks_by_shard;
 use super::{DeliveryHandler, ResolvedConsumer, query_by_name};
@@ -78,9 +76,6 @@ impl DeliveryHandler {
 
     /// Counts a stream's consumers without listing them. Returns `None` if that is not possible.
     pub async fn count_consumers(&self, stream: &StreamView) -> Option<u64> {
-        if !Feature::ConsumerCount.is_active(self.broker.view().feature_level()) {
-            return None;
-        }
         let shards = self.broker.shards_of(stream, &[0]).ok()?;
         let summary = self
             .broker
@@ -173,7 +168,7 @@ impl BoundConsumer {
             settled.revision = revision;
             if settled.kind() == pb::SettledKind::Dead {
                 settled.set_kind(pb::SettledKind::Done);
-                settled.terminated = Feature::Advisories.is_active(self.handler.broker.view().feature_level());
+                settled.terminated = true;
             }
         }
         let consume = pb::RelayConsume {
@@ -351,11 +346,7 @@ impl Puller {
 
     /// Returns how long the next claim should wait at the leader, if at all.
     pub fn claim_wait(&self) -> Option<Duration> {
-        if self.is_drained && self.claimer.can_withdraw() {
-            claim_wait(&self.spec)
-        } else {
-            None
-        }
+        if self.is_drained { claim_wait(&self.spec) } else { None }
     }
 
     /// Claims and reads up to `messages` messages. The page is empty if none can be delivered now.

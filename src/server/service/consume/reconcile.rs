@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{query_by_name, unexpected};
 use crate::ServiceError;
-use crate::base::{boxed, reason};
-use crate::broker::{Broker, ShardAccess};
+use crate::base::boxed;
+use crate::broker::Broker;
 use crate::consume::directory::ConsumerDirectory;
 use crate::control::view::StreamView;
 use crate::model::ShardId;
@@ -24,21 +24,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of inactivity checks between two reconciliations, which compare the consumers of each stream across its
 /// shards.
 const CHECKS_PER_RECONCILE: u32 = 6;
-/// Maximum number of revisions by which one reconciliation raises a consumer in the first shard.
-const REVISION_STEPS_MAX: u64 = 64;
 /// Interval between checks for shards that await the first shard's consumers, shortly after a change of the catalog.
 const COMPLETION_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of shards that fetch their consumers from a first shard concurrently.
 const COMPLETIONS_MAX: usize = 32;
-
-/// Returns a query for those of `consumers` that a shard does not have, or has at a lower revision.
-fn revisions_query(consumers: &[pb::ConsumerRecord]) -> pb::RelayConsumerLook {
-    pb::RelayConsumerLook {
-        ids: consumers.iter().map(|consumer| consumer.id).collect(),
-        revisions: consumers.iter().map(|consumer| consumer.revision).collect(),
-        ..pb::RelayConsumerLook::default()
-    }
-}
 
 /// The background task that deletes inactive consumers and repairs shards that missed a change.
 pub struct ConsumerReconciler {
@@ -81,7 +70,7 @@ impl ConsumerReconciler {
 
     async fn run_rounds(&self) {
         let mut checks = 0;
-        let mut standby = BTreeSet::new();
+        let mut reconciled = BTreeSet::new();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             for (shard, consumer) in self.broker.consumers().unused_consumers() {
@@ -89,16 +78,16 @@ impl ConsumerReconciler {
                     self.remove_if_unused(&stream, &consumer).await;
                 }
             }
-            // Shards import their consumers independently, so they may disagree after a forced promotion or a restore.
-            let earlier = std::mem::replace(&mut standby, self.broker.consumers().shards_with_standby());
-            for shard in earlier.difference(&standby) {
-                self.reconcile_consumers(*shard).await;
-            }
             self.convert_ack_waits().await;
             checks += 1;
             if checks % CHECKS_PER_RECONCILE == 0 {
-                for shard in self.broker.consumers().shards_with_consumers(|_| true) {
-                    self.reconcile_consumers(shard).await;
+                reconciled.clear();
+            }
+            // Shards can disagree after a promotion, a restore or the addition of shards, each of which changes their settings.
+            let earlier = std::mem::take(&mut reconciled);
+            for (shard, revision) in self.broker.consumers().revisions_of_shards_with_consumers() {
+                if earlier.contains(&(shard, revision)) || self.reconcile_consumers(shard).await.is_ok() {
+                    reconciled.insert((shard, revision));
                 }
             }
         }
@@ -151,67 +140,21 @@ impl ConsumerReconciler {
             if stream.revision.get() < revision {
                 return Ok(());
             }
-            self.collect_consumers(&stream, &shards).await?;
-            return self.mark_complete(own, revision).await;
+            self.directory.collect_consumers(&stream, &shards).await?;
+            return self.directory.mark_complete(own, revision).await;
         }
         // The first shard can import more consumers until it has applied the promotion, or collect more after a recovery.
         let summary = consumers.consumer_summary(first, false).await?;
         if summary.awaits_consumers || summary.follows != consumers.consumer_summary(own, false).await?.follows {
             return Ok(());
         }
-        // This node may have lost the shard's leadership, and would then know none of its consumers.
-        let is_active = |report: &pb::ConsumerFigures| !report.standby;
-        let known = self.directory.records_where(own, is_active).await?;
-        for record in self.directory.records_where(first, is_active).await?.values() {
-            if !known.get(&record.id).is_some_and(|own| own.is_same_change(record)) {
-                self.directory.copy_to_shard(first, own, record).await?;
-            }
+        if self.directory.has_versions() {
+            self.directory.versioned_set(first).await?;
+            self.directory.copy_set((first, own)).await?;
+        } else {
+            self.directory.adopt_records(own, &shards).await?;
         }
-        self.undo_extra_changes(first, own, &shards, &Vec::from_iter(known.into_values()))
-            .await?;
-        self.mark_complete(own, revision).await
-    }
-
-    async fn mark_complete(&self, own: &ShardAccess, revision: u64) -> Result<(), ServiceError> {
-        let complete = pb::SetConsumer {
-            shard_id: own.place.shard.get(),
-            complete_at_revision: revision,
-            ..pb::SetConsumer::default()
-        };
-        self.broker
-            .consumers()
-            .consumer_request(own, pb::relay_consumer::What::Set(complete))
-            .await?;
-        Ok(())
-    }
-
-    /// Undoes the creations and changes among `consumers`, the records of `own`, that the first shard does not have.
-    async fn undo_extra_changes(
-        &self,
-        first: &ShardAccess,
-        own: &ShardAccess,
-        shards: &[ShardAccess],
-        consumers: &[pb::ConsumerRecord],
-    ) -> Result<(), ServiceError> {
-        if consumers.is_empty() {
-            return Ok(());
-        }
-        let by_revision = revisions_query(consumers);
-        let by_id = pb::RelayConsumerLook {
-            revisions: Vec::new(),
-            ..by_revision.clone()
-        };
-        let mut outcome = Ok(());
-        // A consumer is always created in the first shard before the others. If the first shard does not have it, it
-        // was deleted.
-        for id in self.directory.query_consumers(first, by_id).await?.missing {
-            outcome = outcome.and(self.directory.remove_from(own, id).await);
-        }
-        let ahead = self.directory.query_consumers(first, by_revision).await?.missing;
-        for consumer in consumers.iter().filter(|consumer| ahead.contains(&consumer.id)) {
-            outcome = outcome.and(self.raise_revision(first, shards, consumer).await);
-        }
-        outcome
+        self.directory.mark_complete(own, revision).await
     }
 
     /// Deletes a consumer if all shards agree that it is inactive. One shard is not enough, because an active client
@@ -252,77 +195,33 @@ impl ConsumerReconciler {
         }
     }
 
-    /// Repairs the consumers of a shard that this node leads. If it is the stream's first shard, which is
-    /// authoritative, sends the other shards any create, change or reset that they missed. Otherwise, checks whether
-    /// its consumers still exist in the first shard.
-    async fn reconcile_consumers(&self, shard: ShardId) {
+    /// Passes on the changes that a shard has missed. For the stream's first shard, that concerns all others.
+    async fn reconcile_consumers(&self, shard: ShardId) -> Result<(), ServiceError> {
+        let stream = self.broker.view().stream_of(shard).ok_or_else(unexpected)?;
+        if stream.shards.len() == 1 || stream.is_restoring() {
+            return Ok(());
+        }
         let consumers = self.broker.consumers().consumers_of(shard);
         if consumers.is_empty() {
-            return;
-        }
-        let Some(stream) = self.broker.view().stream_of(shard) else {
-            return;
-        };
-        let Ok(shards) = self.broker.shards_of(&stream, &[]) else {
-            return;
-        };
-        let Some((first, others)) = shards.split_first() else {
-            return;
-        };
-        if let Some(access) = others.iter().find(|access| access.place.shard == shard) {
-            // A failure is retried in the next round.
-            let _ = self.undo_extra_changes(first, access, &shards, &consumers).await;
-            return;
-        }
-        let with_revisions = revisions_query(&consumers);
-        // Update the shards concurrently, so that an unreachable shard does not delay the others. Never write to the
-        // first shard, because that could restore a consumer that was deleted in the meantime.
-        let set = others.iter().map(async |access| {
-            let missing = self
-                .directory
-                .query_consumers(access, with_revisions.clone())
-                .await?
-                .missing;
-            for consumer in consumers.iter().filter(|consumer| missing.contains(&consumer.id)) {
-                // The consumer may have been deleted in the meantime.
-                if self.broker.consumers().has_consumer(shard, consumer) {
-                    // A failure is retried in the next round.
-                    let _ = self.directory.set_in_shard(access, consumer).await;
-                }
-            }
-            Ok::<_, ServiceError>(())
-        });
-        join_all(set).await;
-    }
-
-    /// Raises a consumer's revision in the first shard above `ahead`, its record in another shard, so that all shards
-    /// adopt the first shard's settings. Another shard is ahead only if it imported a change that the first shard did
-    /// not receive before a forced promotion or a backup.
-    async fn raise_revision(
-        &self,
-        first: &ShardAccess,
-        shards: &[ShardAccess],
-        ahead: &pb::ConsumerRecord,
-    ) -> Result<(), ServiceError> {
-        let look = query_by_name(ahead.spec.as_ref().map_or("", |spec| &spec.name));
-        let found = self.directory.query_consumers(first, look).await?.consumers.pop();
-        let record = found.and_then(|found| found.consumer);
-        let Some(mut record) = record.filter(|record| record.id == ahead.id && record.revision < ahead.revision) else {
             return Ok(());
-        };
-        let is_present = |access: &&ShardAccess| access.place.index == 0 || !self.is_lost(access);
-        let shards = &Vec::from_iter(shards.iter().filter(is_present).cloned());
-        // The first shard accepts only consecutive revisions, and rejects the record of a deleted consumer.
-        for _ in 0..REVISION_STEPS_MAX {
-            self.directory.next_revision(&mut record);
-            if self.directory.set_consumer(shards, &record).await?.is_some() {
-                break;
-            }
-            if record.revision > ahead.revision {
-                return Ok(());
-            }
         }
-        let why = "a shard still has a later revision of a consumer than the first shard";
-        Err(ServiceError::new(reason::NOT_SETTLED, why))
+        let shards = self.broker.shards_of(&stream, &[])?;
+        let (first, others) = shards.split_first().ok_or_else(unexpected)?;
+        let own = shards.iter().find(|access| access.place.shard == shard);
+        let own = own.ok_or_else(unexpected)?;
+        if !self.directory.has_versions() {
+            self.directory.reconcile_records(own, &shards, &consumers).await;
+            return Ok(());
+        }
+        let set = self.directory.versioned_set(first).await?;
+        let goal = set.step_to(&set);
+        let targets = if own.place.index == 0 {
+            others
+        } else {
+            std::slice::from_ref(own)
+        };
+        // An unreachable shard must not delay the others.
+        let results = join_all(targets.iter().map(|other| self.directory.reach((first, other), goal))).await;
+        results.into_iter().collect()
     }
 }

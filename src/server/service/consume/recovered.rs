@@ -1,85 +1,91 @@
-//! Gives a recovered first shard the changes to consumers that only other shards have kept.
+//! Gives a recovered first shard the newest set of consumers that any surviving shard has.
 //!
 //! The first shard is authoritative, so its losses would otherwise delete acks and messages in shards that have lost nothing.
-//! It therefore answers no query until it has those changes. The other shards then adopt its consumers.
+//! It therefore answers no query until it has that set. The other shards then adopt its consumers.
 
 use futures_util::future::try_join_all;
 
-use super::reconcile::ConsumerReconciler;
-use super::{query_by_name, unexpected};
+use super::changes::not_settled;
+use super::directory::ConsumerDirectory;
+use super::sets::PARTS_MAX;
+use super::unexpected;
 use crate::ServiceError;
-use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::control::view::StreamView;
-use crate::machine::shard::ListedConsumers;
-use crate::model::{NodeId, Sequence};
+use crate::model::NodeId;
+use crate::wire::consumer_set::{SetKind, newest};
 use crate::wire::internal as pb;
 
-impl ConsumerReconciler {
-    /// Gives the first shard the changes that it has lost. Fails while another shard is unreachable, unless that shard is
-    /// permanently lost.
+impl ConsumerDirectory {
+    /// Fails while another shard is unreachable, unless that shard is permanently lost.
     pub(super) async fn collect_consumers(
         &self,
         stream: &StreamView,
         shards: &[ShardAccess],
     ) -> Result<(), ServiceError> {
-        let (first, others) = shards.split_first().ok_or_else(unexpected)?;
-        let follows = self.follows(first).await?;
-        let others = others.iter().filter(|access| !self.is_lost(access));
-        let others = try_join_all(others.map(|access| self.list(access, follows))).await?;
-        let lost = self
-            .list(first, follows)
-            .await?
-            .lost_changes(others, stream.spec.retention());
-        for id in lost.removed {
-            self.directory.remove_from(first, id).await?;
+        let first = shards.first().ok_or_else(unexpected)?;
+        let is_present = |access: &&ShardAccess| access.place.index == 0 || !self.is_lost(access);
+        let shards = Vec::from_iter(shards.iter().filter(is_present).cloned());
+        let sets = if self.has_versions() {
+            try_join_all(shards.iter().map(|access| self.describe_set(access))).await?
+        } else {
+            Vec::new()
+        };
+        // A change of role converts a shard's consumers.
+        if let Some(index) = sets.iter().position(|set| set.follows != sets[0].follows) {
+            return Err(not_settled(&[shards[index].place.index]));
         }
-        if let Some(ids) = lost.remaining_originals {
-            let changes = pb::ConsumerChanges {
-                existing: Some(pb::ConsumerIds { ids }),
-                ..pb::ConsumerChanges::default()
-            };
-            self.import(first, changes).await?;
+        let mut kinds = vec![SetKind::Own];
+        if sets.first().is_none_or(|set| set.follows) {
+            // The origin may never send these again.
+            kinds.push(SetKind::Originals);
         }
-        for record in lost.own {
-            self.restore(stream, first, record).await?;
-        }
-        // The origin may never send these again.
-        for original in lost.originals {
-            self.import(first, settings_of(original, stream)).await?;
+        for kind in kinds {
+            match (newest(&sets, kind), kind) {
+                (None, _) => self.merge_unversioned(stream, &shards, kind).await?,
+                (Some(0), _) => {}
+                (Some(index), SetKind::Own) => drop(self.copy_set((&shards[index], first)).await?),
+                (Some(index), SetKind::Originals) => self.copy_originals(stream, &shards[index], first).await?,
+            }
         }
         Ok(())
     }
 
-    /// Lists a shard's consumers. Fails unless the shard's role is `follows`, because a change of role converts them.
-    async fn list(&self, access: &ShardAccess, follows: bool) -> Result<ListedConsumers, ServiceError> {
-        if self.follows(access).await? != follows {
-            let why = format!("shard {} has not applied the stream's role yet", access.place.index);
-            return Err(ServiceError::new(reason::NOT_SETTLED, why));
+    async fn copy_originals(
+        &self,
+        stream: &StreamView,
+        source: &ShardAccess,
+        first: &ShardAccess,
+    ) -> Result<(), ServiceError> {
+        for _ in 0..PARTS_MAX {
+            let (known, wanted) = self.compare_sets((source, first), SetKind::Originals).await?;
+            let is_partial = wanted
+                .difference
+                .as_ref()
+                .is_some_and(|difference| difference.is_partial);
+            if !known.is_collecting {
+                return Ok(());
+            }
+            self.import(first, known.import_of(wanted, stream.spec.original_shards()))
+                .await?;
+            if !is_partial {
+                return Ok(());
+            }
         }
-        let query = pb::RelayConsumerLook {
-            is_collecting: true,
-            ..pb::RelayConsumerLook::default()
-        };
-        let mut listed = ListedConsumers::default();
-        for page in self.directory.list_shard(access, query).await? {
-            listed.add(page);
-        }
-        Ok(listed)
+        Err(not_settled(&[first.place.index]))
     }
 
-    async fn import(&self, first: &ShardAccess, changes: pb::ConsumerChanges) -> Result<(), ServiceError> {
+    /// Fails after a promotion. The collection is then repeated for the new revision.
+    pub(super) async fn import(&self, first: &ShardAccess, changes: pb::ConsumerChanges) -> Result<(), ServiceError> {
         let import = pb::ImportConsumers {
             changes: Some(changes),
             ..pb::ImportConsumers::default()
         };
-        // After a promotion, the import is rejected, and the collection is repeated for the new revision.
-        self.broker.consumers().import_consumers(first, import).await?;
+        let imported = self.broker.consumers().import_consumers(first, import).await?;
+        if imported.status() != pb::ImportStatus::Stored {
+            return Err(not_settled(&[first.place.index]));
+        }
         Ok(())
-    }
-
-    async fn follows(&self, access: &ShardAccess) -> Result<bool, ServiceError> {
-        Ok(self.broker.consumers().consumer_summary(access, false).await?.follows)
     }
 
     /// Returns whether the recovery has left a shard without a quorum.
@@ -98,67 +104,5 @@ impl ConsumerReconciler {
             };
             voters().filter(is_present).count() <= voters().count() / 2
         })
-    }
-
-    /// Gives the first shard the lost `record`, with the starts that only the first shard stores.
-    async fn restore(
-        &self,
-        stream: &StreamView,
-        first: &ShardAccess,
-        mut record: pb::ConsumerRecord,
-    ) -> Result<(), ServiceError> {
-        let query = pb::RelayConsumerLook {
-            is_collecting: true,
-            ..query_by_name(&record.spec.as_ref().ok_or_else(unexpected)?.name)
-        };
-        let found = self.directory.query_consumers(first, query).await?.consumers.pop();
-        let own = found.and_then(|found| found.consumer).filter(|own| own.id == record.id);
-        restore_starts(&mut record, own, stream);
-        let set = pb::SetConsumer {
-            is_collected: true,
-            ..self.directory.set_command(first, &record).await?
-        };
-        // A conflict is possible only if another leader has finished the collection.
-        self.directory.send_set(first, set).await?;
-        Ok(())
-    }
-}
-
-/// Takes the starts from `own`, the first shard's earlier record, where they still apply. Any other start is unknown. It is then
-/// the beginning, because even a survivor that is missing the consumer can have messages for it.
-fn restore_starts(record: &mut pb::ConsumerRecord, own: Option<pb::ConsumerRecord>, stream: &StreamView) {
-    // An added shard may be newer than the consumer. It must then have no start, so that a Kafka group gets an offset there.
-    record.starts = vec![Sequence::FIRST.get(); stream.spec.original_shards() as usize];
-    record.created_starts.clone_from(&record.starts);
-    // The starts can also belong to a reset that a promotion has discarded.
-    let Some(own) = own.filter(|own| own.first_edit_missing_in(record).is_none()) else {
-        return;
-    };
-    if own.reset_revision == record.reset_revision {
-        (record.starts, record.created_starts) = (own.starts, own.created_starts);
-        return;
-    }
-    record.created_starts = if own.created_starts.is_empty() {
-        own.starts
-    } else {
-        own.created_starts
-    };
-    if record.reset_start.is_none() {
-        record.starts.clone_from(&record.created_starts);
-    }
-}
-
-/// Returns an import of only the settings of `original`.
-fn settings_of(mut original: pb::ConsumerRecord, stream: &StreamView) -> pb::ConsumerChanges {
-    restore_starts(&mut original, None, stream);
-    let checkpoint = pb::ConsumerCheckpoint {
-        consumer: Some(original),
-        next: Sequence::FIRST.get(),
-        ..pb::ConsumerCheckpoint::default()
-    };
-    pb::ConsumerChanges {
-        existing: None,
-        checkpoints: vec![checkpoint],
-        settings_only: true,
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use mainstem_protocol::feature::Feature;
 use prost::Message as _;
 
 use super::session::resume::{self, History, Token};
@@ -113,10 +112,9 @@ impl DeliveryHandler {
                     .push(ack.by_position(token));
             }
         }
-        let has_calls = Feature::ConsumerCalls.is_active(self.broker.view().feature_level());
         let mut by_shard: BTreeMap<u32, Vec<pb::Settled>> = BTreeMap::new();
         for (request, acks) in by_request {
-            let call = (has_calls && request != 0).then_some(pb::Call {
+            let call = (request != 0).then_some(pb::Call {
                 request,
                 retry: u32::MAX,
                 number: u64::MAX,

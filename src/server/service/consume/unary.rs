@@ -455,7 +455,8 @@ impl DeliveryHandler {
         }
         response.behind = claimers
             .iter()
-            .map(|claimer| claimer.last_response.tail.saturating_sub(claimer.last_response.next))
+            .map(|claimer| &claimer.last_response)
+            .map(|last| last.tail.saturating_sub(last.next + last.unused))
             .sum();
         response.messages = Vec::from_iter(page.deliveries.into_iter().map(|delivery| v1::PulledMessage {
             delivery: Some(delivery),

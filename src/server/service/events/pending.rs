@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstem_protocol::feature::Feature;
 use prost::Message as _;
 
 use crate::base::reason;
@@ -65,8 +64,7 @@ impl Service {
             until: last + 1,
             ..pb::Consume::default()
         });
-        // A queued advisory proves that the level is active, even if this node's view is behind.
-        let level = self.broker.view().feature_level().max(Feature::Advisories.version());
+        let level = self.broker.view().feature_level();
         match tokio::time::timeout(COMMIT_TIMEOUT, group.execute(level, op)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) | Err(_) => Err(unknown()),

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::fmt::Display;
 use std::sync::{Arc, Weak};
 
-use mainstem_protocol::feature::Feature;
+use mainstem_protocol::wire::successor::is_unfinished;
 use parking_lot::RwLock;
 
 use super::record_dropped;
@@ -18,7 +18,7 @@ use crate::machine::shard::last_of_subject_now;
 use crate::model::schedule::SCHEDULE;
 use crate::model::subject::texts_overlap;
 use crate::model::transform::Transform;
-use crate::model::{Sequence, StoredBatch, StreamId};
+use crate::model::{OF_SOURCE, Sequence, StoredBatch, StreamId};
 use crate::raft::ShardChange;
 use crate::read::message_of;
 use crate::wire::jetstream;
@@ -115,7 +115,16 @@ impl Republish {
         let (mut selected, mut newest) = (Vec::new(), HashMap::new());
         // In a NATS mirror, a batch without a source position is a placeholder for skipped sequences.
         let has_messages = |batch: &&StoredBatch| batch.producer.is_some() || !stream.is_jetstream_mirror();
-        for stored in change.batches.iter().filter(has_messages).flat_map(decode) {
+        // A successor's predecessor has republished the copies. Other batches show that the successor is already live.
+        let is_copy = |batch: &StoredBatch| batch.producer.is_some_and(|number| number.epoch == OF_SOURCE);
+        let is_new = |batch: &&StoredBatch| !(is_copy(batch) && is_unfinished(&stream.spec));
+        for stored in change
+            .batches
+            .iter()
+            .filter(has_messages)
+            .filter(is_new)
+            .flat_map(decode)
+        {
             let Some(message) = &stored.message else { continue };
             let Some(subject) = self.subject_for(stream, message) else {
                 continue;
@@ -192,7 +201,6 @@ impl RequestContext {
         &self,
         spec: &v1::StreamSpec,
         current: Option<&StreamView>,
-        feature_level: u32,
     ) -> Result<(), ServiceError> {
         let Some(wanted) = Republish::of(spec)? else {
             return Ok(());
@@ -200,10 +208,6 @@ impl RequestContext {
         let current = current.and_then(|current| Republish::of(&current.spec).ok()?);
         if current.as_ref() == Some(&wanted) {
             return Ok(());
-        }
-        // A shard's leader with an older release would ignore the setting.
-        if !Feature::Republish.is_active(feature_level) {
-            return Err(invalid("it needs cluster version 4; see `mainstem cluster upgrade`"));
         }
         let namespace = &spec.namespace;
         self.require(Permission::on(
@@ -249,6 +253,6 @@ impl StreamHandler {
                 updated.subjects.clone_from(&current.spec.subjects);
             }
         }
-        context.require_republish(&updated, current.as_deref(), self.broker.view().feature_level())
+        context.require_republish(&updated, current.as_deref())
     }
 }

@@ -137,7 +137,7 @@ impl Place {
         }
     }
 
-    /// Waits up to `wait` for the first place. If the leader is unreachable or too old, this node orders its own waiters.
+    /// Waits up to `wait` for the first place. If the leader is unreachable, this node orders its own waiters.
     pub async fn poll(&mut self, shard: &ShardPlace, revision: u64, wait: Duration) -> pb::LockTurn {
         let call = pb::LockTurnCall {
             shard_id: shard.shard.get(),

@@ -5,13 +5,13 @@
 
 mod lookups;
 mod producer;
+mod successor;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use mainstem_protocol::feature::Feature;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -24,8 +24,8 @@ use crate::broker::publish::Feeder;
 use crate::broker::publish::transform::slot_of;
 use crate::broker::publish::validate::Unvalidated;
 use crate::control::view::StreamView;
-use crate::model::StreamId;
 use crate::model::batch::Codec;
+use crate::model::{GroupId, StreamId};
 use crate::wire::v1;
 use crate::{Permission, RequestContext, ServiceError, drained};
 
@@ -223,6 +223,7 @@ impl<R: Receipt> Appender<R> {
     /// Queues messages behind those of earlier calls. Waits while the queue is full or the user exceeds its rate.
     pub async fn append(self: &Arc<Self>, context: &RequestContext, stream: &Arc<StreamView>, appends: Vec<Append<R>>) {
         context.throttle(Rate::Publish).await;
+        self.await_predecessor(stream).await;
         let permission = Permission::stream(v1::Action::Publish, &stream.spec.namespace, &stream.spec.name);
         // A draining node still stores messages, because clients that request no ack would never retry them.
         let admission = &self.handler.admission;
@@ -252,16 +253,20 @@ impl<R: Receipt> Appender<R> {
                 at: Instant::now(),
                 _memory: memory,
             });
-            let mut entries = queue.entries.lock();
-            let feeder = entries.is_empty().then(|| Arc::downgrade(&queue) as _);
-            entries.extend(appends.into_iter().map(|append| Entry {
+            let entries = appends.into_iter().map(|append| Entry {
                 append,
                 admitted: admitted.clone(),
-            }));
-            drop(entries);
-            let group = stream.shards[shard as usize].group;
-            self.handler.broker.publishes().schedule(group, feeder, bytes);
+            });
+            self.enqueue(&queue, stream.shards[shard as usize].group, entries, bytes);
         }
+    }
+
+    fn enqueue(&self, queue: &Arc<Queue<R>>, group: GroupId, added: impl Iterator<Item = Entry<R>>, bytes: usize) {
+        let mut entries = queue.entries.lock();
+        let feeder = entries.is_empty().then(|| Arc::downgrade(queue) as _);
+        entries.extend(added);
+        drop(entries);
+        self.handler.broker.publishes().schedule(group, feeder, bytes);
     }
 
     /// Returns `true` if a message for the stream has no outcome yet.
@@ -282,11 +287,6 @@ impl<R: Receipt> Appender<R> {
         rights: &PublishRights,
         append: &Append<R>,
     ) -> Result<u32, ServiceError> {
-        if append.has(|unit| unit.is_atomic) {
-            self.handler
-                .resolver
-                .require(Feature::AtomicPublish, "an atomic publish")?;
-        }
         if append.messages().any(|message| rights.must_check(message)) {
             let messages: Vec<_> = append.messages().collect();
             rights.check_expectation(context, stream, append.expectation())?;
@@ -329,7 +329,7 @@ impl<R: Receipt> Appender<R> {
                 due: Notify::new(),
                 taken: Notify::new(),
                 memory: Arc::new(Semaphore::new(SHARD_BYTES_MAX)),
-                producer: Arc::new(Producer::new(self.handler.clone(), stream.clone(), shard).into()),
+                producer: Arc::new(Producer::new(self, stream.clone(), shard).into()),
                 tasks: tasks.clone(),
             })
         });

@@ -7,14 +7,12 @@ pub(super) mod partition;
 mod producer_usage;
 mod retry;
 mod rights;
-mod schedule_owners;
 mod session;
 mod validated;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstem_protocol::feature::Feature;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -182,12 +180,6 @@ impl PublishHandler {
         }
         let deadline = retry_deadline(&stream, request, received)?;
         let mut parts = split(&stream, request.messages.iter())?;
-        if request.atomic || has_new_expectations(request.expect.as_ref()) {
-            self.resolver.require(
-                Feature::AtomicPublish,
-                "an atomic publish, or one that expects several subjects",
-            )?;
-        }
         if request.atomic && parts.len() > 1 {
             let what = format!(
                 "the messages go to {} shards of stream {:?}, but an atomic publish must stay within one shard",
@@ -313,11 +305,6 @@ fn retry_deadline(
         window / 1_000_000
     );
     Err(ServiceError::new(reason::TOO_LATE_TO_REPEAT, message))
-}
-
-/// Returns `true` if a conditional publish uses conditions that nodes of cluster version 1 do not support.
-pub(super) fn has_new_expectations(expect: Option<&v1::Expectation>) -> bool {
-    expect.is_some_and(|expect| !expect.subjects.is_empty())
 }
 
 /// Describes which condition failed, for a conditional publish with conditions on several subjects.

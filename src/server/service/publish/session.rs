@@ -9,14 +9,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstem_protocol::feature::Feature;
 use tokio::sync::mpsc;
 
 use self::open::open;
 use super::PublishHandler;
 use super::acks::{for_duplicates, for_stored};
 use super::claims::Claim;
-use super::has_new_expectations;
 use super::producer_usage::{ProducerUsage, consumes_sequence};
 use super::rights::PublishRights;
 use super::validated::{Candidate, Rejection, ValidatedBatch};
@@ -363,12 +361,6 @@ impl Session {
         })?;
         if let Some(place) = self.stream.shards.get(batch.shard as usize) {
             broker.publishes().admit(place.group)?;
-        }
-        if has_new_expectations(batch.expect.as_ref()) {
-            self.handler.resolver.require(
-                Feature::MultiSubjectConditions,
-                "a publish that expects several subjects",
-            )?;
         }
         if batch.producer_sequence == 0 {
             return Err(ServiceError::new(

@@ -10,9 +10,11 @@ use crate::base::budget::BytePermit;
 use crate::broker::error::PublishError;
 use crate::broker::publish::counters::increments;
 use crate::broker::publish::ingest::work;
+use crate::broker::publish::schedule_owners::{has_repetitions, set_owners, with_owner_header};
 use crate::broker::publish::transform::{transform_batch, transform_expectation};
-use crate::broker::publish::validate::{BatchFault, Unvalidated, check_subject_lengths, is_larger_than_stream};
+use crate::broker::publish::validate::{BatchFault, Unvalidated, is_larger_than_stream};
 use crate::control::view::StreamView;
+use crate::resolver::check_live;
 use crate::wire::{internal as pb, v1};
 use crate::{RequestContext, ServiceError};
 
@@ -70,24 +72,28 @@ impl ValidatedBatch {
         } = candidate;
         let (Unvalidated::Built(sent) | Unvalidated::Received(sent)) = batch;
         let broker = &handler.broker;
+        check_live(stream).map_err(other)?;
         rights.check_expectation(context, stream, expect).map_err(other)?;
         let valid = rights.validate(context, stream, (shard, map_epoch), batch, broker.clock());
         let mut instructions = valid.map_err(Rejection::Records)?;
-        if let Some(instructions) = &mut instructions
-            && super::schedule_owners::has_repetitions(instructions)
-            && !context.is_system()
-            && let Some(user) = broker.view().owner_for(context.user())
-        {
-            super::schedule_owners::set_owner(instructions, sent, user);
-        }
-        check_subject_lengths(broker.view().feature_level(), stream, sent).map_err(Rejection::Records)?;
         let expect = expect.map(|expect| transform_expectation(stream, sent, expect));
         let expect = expect.transpose().map_err(other)?;
         if let Some(expect) = &expect {
             broker.check_expectation(stream, shard, expect).map_err(other)?;
         }
         handler.namespace_quota.check(stream, sent).map_err(other)?;
-        let transformed = transform_batch(stream, sent).map_err(Rejection::Transform)?;
+        let mut owned = None;
+        if let Some(instructions) = &mut instructions
+            && has_repetitions(instructions)
+            && !context.is_system()
+            && let Some(user) = broker.view().owner_for(context.user())
+        {
+            set_owners(instructions, sent, |_| Some(user.to_owned()));
+            let batch = with_owner_header(sent, instructions, &broker.view().schedule_owner(user));
+            owned = Some(batch.map_err(Rejection::Transform)?);
+        }
+        let transformed = transform_batch(stream, owned.as_ref().unwrap_or(sent));
+        let transformed = transformed.map_err(Rejection::Transform)?.or(owned);
         let is_transformed = transformed.is_some();
         let mut valid = Self::of(stream, transformed.unwrap_or_else(|| sent.clone()), instructions);
         (valid.is_transformed, valid.content.expect) = (is_transformed, expect.map(Cow::into_owned));

@@ -10,7 +10,6 @@ use crate::wire::v1::{self, start_position::At};
 /// Makes the readers of a compacted stream, which begin at `start`, report missed deletions.
 pub async fn report_missed_deletions(
     stream: &StreamView,
-    level: u32,
     start: Option<&v1::StartPosition>,
     readers: impl Iterator<Item = (u32, &mut ShardReader)>,
 ) -> Result<(), ReadError> {
@@ -33,7 +32,7 @@ pub async fn report_missed_deletions(
             _ if resumes => none,
             _ => ALL_MARKERS,
         };
-        reader.report_missed_deletions(stream, level, known).await?;
+        reader.report_missed_deletions(stream, known).await?;
     }
     Ok(())
 }

@@ -171,7 +171,7 @@ impl ReadHandler {
             })
             .collect();
         let indexed = readers.iter_mut().map(|(place, reader)| (place.index, reader));
-        markers::report_missed_deletions(&stream, broker.view().feature_level(), start.as_ref(), indexed).await?;
+        markers::report_missed_deletions(&stream, start.as_ref(), indexed).await?;
         let first = readers.iter().position(|(place, _)| Some(place.index) == turn);
         readers.rotate_left(first.unwrap_or(0));
         // Reserve memory only while there is something to read, so that a waiting reader holds none.
@@ -284,7 +284,7 @@ pub fn filters_of(filters: &[String]) -> Result<Option<FilterSet>, ServiceError>
         );
         return Err(ServiceError::new(reason::BAD_FILTER, what));
     }
-    crate::wire::raised_limits::check_total_length("filters", filters)
+    crate::wire::spec::check_total_length("filters", filters)
         .map_err(|e| ServiceError::new(reason::BAD_FILTER, e.to_string()))?;
     let set = FilterSet::parse(filters).map_err(|e| ServiceError::new(reason::BAD_FILTER, e.to_string()))?;
     Ok((!set.is_all()).then_some(set))

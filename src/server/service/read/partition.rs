@@ -71,8 +71,9 @@ impl ReadHandler {
         Ok(self.broker.replicas().ready(&access, Consistency::Linearizable).await?)
     }
 
-    /// Returns the end of a shard as clients see it.
-    pub async fn visible_tail(
+    /// Returns the sequence after a shard's last message. Clients wait until their position reaches it, and count back
+    /// from it, so it excludes the unused and deleted sequences at the end.
+    pub async fn end_of_messages(
         &self,
         context: &RequestContext,
         stream: &StreamView,
@@ -80,7 +81,32 @@ impl ReadHandler {
     ) -> Result<Sequence, ServiceError> {
         self.admission
             .ensure_accepting(context, Permission::visible(&stream.spec.namespace, &stream.spec.name))?;
-        Ok(self.ready_shard(stream, shard).await?.positions().visible_tail())
+        let access = self.ready_shard(stream, shard).await?;
+        self.end_in(stream, &access).await
+    }
+
+    /// Returns the [end of the messages](Self::end_of_messages) if `next` is between that end and the tail, and else `next`.
+    pub async fn equivalent_position(
+        &self,
+        context: &RequestContext,
+        stream: &StreamView,
+        shard: u32,
+        next: Sequence,
+    ) -> Result<Sequence, ServiceError> {
+        self.admission
+            .ensure_accepting(context, Permission::visible(&stream.spec.namespace, &stream.spec.name))?;
+        let access = self.ready_shard(stream, shard).await?;
+        if next > access.positions().visible_tail() {
+            return Ok(next);
+        }
+        Ok(next.min(self.end_in(stream, &access).await?))
+    }
+
+    async fn end_in(&self, stream: &StreamView, access: &ShardAccess) -> Result<Sequence, ServiceError> {
+        let end = self.broker.lookups().end_of_messages(access).await?;
+        // An import preserves the end offset, which follows the marker of the last transaction.
+        let imported = Sequence::new(imported_end(&stream.spec, access.place.index) + 1);
+        Ok(end.max(imported.min(access.positions().visible_tail())))
     }
 
     /// Returns the sequences that a shard retains.

@@ -8,6 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use crate::machine::ConsumerStatus;
+use crate::machine::Epochs;
 use crate::model::{GroupId, Sequence, ShardId};
 
 /// The growth of a shard's counters under this node's leadership.
@@ -22,18 +23,20 @@ pub(super) struct Growth {
 #[derive(Debug, Clone)]
 pub(super) struct Reading {
     tail: Sequence,
+    epochs: Epochs,
     /// For each consumer ID, the revision of its last reset and its ack count, which a reset sets to 0.
     acks: HashMap<u64, (u64, u64)>,
 }
 
 impl Reading {
-    pub fn new(tail: Sequence, consumers: &[Arc<ConsumerStatus>]) -> Self {
+    pub fn new((epochs, tail): (Epochs, Sequence), consumers: &[Arc<ConsumerStatus>]) -> Self {
         let acks = consumers.iter().map(|status| {
             let consumer = &status.consumer;
             (consumer.id, (consumer.reset_revision, status.acknowledged))
         });
         Self {
             tail,
+            epochs,
             acks: acks.collect(),
         }
     }
@@ -70,7 +73,7 @@ impl Ledger {
     pub fn open_if_new(&mut self, group: GroupId, shard: ShardId, created_us: u64) {
         if self.led.contains(&group) && created_us >= self.complete_us {
             self.accounts.entry(shard).or_insert_with(|| Account {
-                last: Some(Reading::new(Sequence::FIRST, &[])),
+                last: Some(Reading::new((Epochs::default(), Sequence::FIRST), &[])),
                 growth: Growth::default(),
             });
         }
@@ -80,7 +83,8 @@ impl Ledger {
     pub fn record(&mut self, shard: ShardId, reading: Reading, leads: bool) {
         let account = self.accounts.entry(shard).or_default();
         if let Some(last) = &account.last {
-            account.growth.published += reading.tail.since(last.tail);
+            account.growth.published +=
+                reading.tail.since(last.tail) - reading.epochs.unused_in(last.tail.get()..reading.tail.get());
             for (id, (reset, count)) in &reading.acks {
                 let before = match last.acks.get(id) {
                     Some((last_reset, before)) if last_reset == reset => *before,
@@ -119,6 +123,7 @@ mod tests {
     fn reading(tail: u64, reset: u64, acknowledged: u64) -> Reading {
         Reading {
             tail: Sequence::new(tail),
+            epochs: Epochs::default(),
             acks: HashMap::from([(7, (reset, acknowledged))]),
         }
     }

@@ -111,7 +111,7 @@ impl StreamMetricsHandler {
             if let Some(stream) = self.broker.view().stream_of(handle.shard) {
                 ledger.open_if_new(handle.group(), handle.shard, stream.created.get());
             }
-            let reading = Reading::new(handle.positions().tail, &handle.consumers());
+            let reading = Reading::new(handle.epochs(), &handle.consumers());
             ledger.record(handle.shard, reading, leads);
         }
         if leads {

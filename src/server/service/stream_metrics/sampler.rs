@@ -123,7 +123,7 @@ impl Sampler {
             let (consumers, at, group) = (handle.consumers(), handle.positions(), handle.group());
             let leads = ledger.led.contains(&group);
             ledger.open_if_new(group, handle.shard, stream.created.get());
-            ledger.record(handle.shard, Reading::new(at.tail, &consumers), leads);
+            ledger.record(handle.shard, Reading::new(handle.epochs(), &consumers), leads);
             let growth = ledger.take(handle.shard);
             drop(ledger);
             shards.push(LocalShard {

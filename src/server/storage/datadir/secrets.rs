@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use super::identity;
 
+pub(crate) const TOKEN_FILE: &str = "token";
+
 /// A generated secret. Its file has the format of the setting that it replaces, so an operator can copy it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Secret {
@@ -18,7 +20,7 @@ impl Secret {
     fn file_name(self) -> &'static str {
         match self {
             Self::AdminKey => "admin.key",
-            Self::Token => "token",
+            Self::Token => TOKEN_FILE,
         }
     }
 

@@ -2,6 +2,7 @@
 //! longer be read. Add a new format version instead of changing the expected values.
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use proptest::prelude::*;
 
 use super::envelope::{self, Body};
@@ -15,10 +16,6 @@ use crate::log::committer::{decode_batch_record, encode_batch_record, next_diges
 use crate::log::witness::{WriteMark, encode_slot};
 use crate::model::{GroupId, LogIndex, NodeId, ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::payload::{self, references::Reference};
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
-}
 
 fn decode_inline(key: &[u8], value: &[u8]) -> Result<StoredBatch, StorageError> {
     let (head, Body::Inline(bytes)) = envelope::decode(key, value)? else {
@@ -67,7 +64,7 @@ fn key_encoding_is_stable() {
         (Key::BatchRecord, "2f"),
     ];
     for (key, bytes) in &table {
-        assert_eq!(hex(&key.encode()), *bytes, "{}", key.kind());
+        assert_eq!(HEXLOWER.encode(&key.encode()), *bytes, "{}", key.kind());
         assert_eq!(Key::decode(&key.encode()).as_ref(), Some(key));
     }
 }
@@ -76,7 +73,7 @@ fn key_encoding_is_stable() {
 fn value_encoding_is_stable() {
     let key = Key::Vote(GroupId::new(1)).encode();
     let value = frame(&key, 2, |out| out.extend_from_slice(b"hi"));
-    assert_eq!(hex(&value), GOLDEN_VOTE);
+    assert_eq!(HEXLOWER.encode(&value), GOLDEN_VOTE);
     let batch = StoredBatch {
         base: Sequence::new(10),
         append_time: TimeUs::new(1_700_000_000_000_000),
@@ -89,7 +86,7 @@ fn value_encoding_is_stable() {
     let key = envelope::key(ShardId::new(2), batch.base);
     let mut value = Vec::new();
     envelope::encode_into(&mut value, &key, &batch);
-    assert_eq!(hex(&value), GOLDEN_BATCH);
+    assert_eq!(HEXLOWER.encode(&value), GOLDEN_BATCH);
     assert_eq!(decode_inline(&key, &value).expect("good"), batch);
     let numbered = StoredBatch {
         producer: Some(ProducerNumber {
@@ -100,17 +97,20 @@ fn value_encoding_is_stable() {
         ..batch
     };
     envelope::encode_into(&mut value, &key, &numbered);
-    assert_eq!(hex(&value), GOLDEN_NUMBERED);
+    assert_eq!(HEXLOWER.encode(&value), GOLDEN_NUMBERED);
     assert_eq!(decode_inline(&key, &value).expect("good"), numbered);
     let pointer = Pointer::to_batch(7, 300, &numbered.batch);
     envelope::encode_external_into(&mut value, &key, &numbered, &pointer);
-    assert_eq!(hex(&value), GOLDEN_EXTERNAL);
+    assert_eq!(HEXLOWER.encode(&value), GOLDEN_EXTERNAL);
     assert_eq!(envelope::decode(&key, &value).expect("good").1, Body::External(pointer));
     assert!(
         unframe(Area::State, &key, &value).is_err(),
         "a snapshot must not accept pointers"
     );
-    assert_eq!(hex(&payload::file::header(0x0A0B, 7)), GOLDEN_PAYLOAD_HEADER);
+    assert_eq!(
+        HEXLOWER.encode(&payload::file::header(0x0A0B, 7)),
+        GOLDEN_PAYLOAD_HEADER
+    );
     let reference = Reference {
         file: 7,
         offset: 300,
@@ -120,11 +120,11 @@ fn value_encoding_is_stable() {
     };
     value.clear();
     reference.encode(&mut value);
-    assert_eq!(hex(&value), "020a08");
+    assert_eq!(HEXLOWER.encode(&value), "020a08");
     let mark = WriteMark { number: 7, digest: 8 };
-    assert_eq!(hex(&encode_slot(0x0A0B, mark)), GOLDEN_SLOT);
+    assert_eq!(HEXLOWER.encode(&encode_slot(0x0A0B, mark)), GOLDEN_SLOT);
     let key = Key::BatchRecord.encode();
-    assert_eq!(hex(&encode_batch_record(&key, mark)), GOLDEN_RECORD);
+    assert_eq!(HEXLOWER.encode(&encode_batch_record(&key, mark)), GOLDEN_RECORD);
     assert_eq!(next_digest(1, b"records"), GOLDEN_DIGEST);
     for (list, bytes) in [
         (vec![], "00"),
@@ -135,7 +135,7 @@ fn value_encoding_is_stable() {
     ] {
         let mut out = Vec::new();
         offsets::encode(&mut out, &list);
-        assert_eq!(hex(&out), bytes, "{list:?}");
+        assert_eq!(HEXLOWER.encode(&out), bytes, "{list:?}");
     }
 }
 

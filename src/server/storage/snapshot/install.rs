@@ -25,12 +25,13 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use data_encoding::HEXLOWER;
 use rocksdb::{ErrorKind, IngestExternalFileOptions};
 
 use super::export::ExportedShards;
 use super::pieces::{ExportPosition, ExportRange, Family};
 use super::stage::{INCOMING_DIR, INSTALL_FILE, StagedGroup, remove_dir};
-use super::staged_file::{hex, unhex};
+use super::staged_file::unhex;
 use crate::datadir::identity;
 use crate::error::{Area, StorageError};
 use crate::keys::KeyRange;
@@ -323,7 +324,7 @@ impl Manifest {
             "mainstem-install 3\ngroup {}\napplied {}\nmarker {}\n",
             self.group.get(),
             self.applied.get(),
-            hex(&self.marker)
+            HEXLOWER.encode(&self.marker)
         );
         // Writing to a string cannot fail.
         for (shard, f) in &self.shards {
@@ -336,7 +337,7 @@ impl Manifest {
             let _ = writeln!(text, "base {}", base.get());
         }
         for (from, to) in &self.kept {
-            let _ = writeln!(text, "kept {} {}", hex(from), hex(to));
+            let _ = writeln!(text, "kept {} {}", HEXLOWER.encode(from), HEXLOWER.encode(to));
         }
         for shard in &self.sealed {
             let _ = writeln!(text, "sealed {}", shard.get());

@@ -8,6 +8,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER;
 use rocksdb::{DBCompressionType, Options, SstFileWriter};
 
 use super::export::{ExportedShards, check};
@@ -50,7 +51,7 @@ impl StagedFile {
         );
         for (place, digest) in &self.pieces {
             // Writing to a string cannot fail.
-            let _ = writeln!(text, "piece {digest} {}", hex(&place.key));
+            let _ = writeln!(text, "piece {digest} {}", HEXLOWER.encode(&place.key));
         }
         identity::seal(text)
     }
@@ -91,20 +92,8 @@ impl StagedFile {
     }
 }
 
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
 pub(crate) fn unhex(text: &str) -> Option<Vec<u8>> {
-    let two = |two: &[u8]| u8::from_str_radix(std::str::from_utf8(two).ok()?, 16).ok();
-    if !text.len().is_multiple_of(2) {
-        return None;
-    }
-    text.as_bytes().chunks(2).map(two).collect()
+    HEXLOWER.decode(text.as_bytes()).ok()
 }
 
 fn crc_of(path: &Path) -> io::Result<u32> {

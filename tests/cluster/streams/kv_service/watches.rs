@@ -16,11 +16,13 @@ struct Watch {
 impl Watch {
     /// Watches `k.*`, and reads the first response.
     async fn open(node: &Node, start: WatchStart, cursor: &[u8]) -> Result<Self, Failure> {
-        let mut request = v1::WatchKeysRequest::default();
-        request.bucket = "b".into();
-        request.filter = "k.*".into();
-        request.set_start(start);
-        request.cursor = cursor.to_vec().into();
+        let request = v1::WatchKeysRequest {
+            bucket: "b".into(),
+            filter: "k.*".into(),
+            start: start.into(),
+            cursor: cursor.to_vec().into(),
+            ..Default::default()
+        };
         let mut stub = KeyValueServiceClient::new(node.api().await.transport());
         let mut watch = Self {
             responses: stub.watch(request).await?.into_inner(),

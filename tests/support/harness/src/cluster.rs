@@ -208,7 +208,12 @@ impl Cluster {
         let mut node = self.joiner(through);
         // A closed cluster does not give its generated token to a new node.
         let token = self.nodes[through].data().join("token");
-        if token.exists() && self.nodes[through].metric(r#"access_mode_state{mode="closed"}"#).await > 0.0 {
+        if token.exists()
+            && self.nodes[through]
+                .metric(r#"mainstem_access_mode_state{mode="closed"}"#)
+                .await
+                > 0.0
+        {
             std::fs::create_dir(node.data()).unwrap();
             std::fs::copy(token, node.data().join("token")).unwrap();
         }

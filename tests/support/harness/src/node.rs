@@ -530,8 +530,9 @@ impl Node {
             .to_string()
     }
 
-    /// Returns the value of a series, such as `base_budget_used_bytes{budget="read"}`, or 0 if it does not exist yet.
+    /// Returns the value of a series, such as `mainstem_base_budget_used_bytes{budget="read"}`, or 0 if it does not exist yet.
     pub async fn metric(&self, name: &str) -> f64 {
+        assert!(name.starts_with("mainstem_"), "{name} would always be 0");
         let page = self.monitor("/metrics").await;
         let line = page.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(' '));
         line.map_or(0.0, |value| value.trim().parse().unwrap())

@@ -12,13 +12,13 @@ mod view;
 
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::commit::{Applied, Commit};
 use super::stream_table::StreamTable;
 use super::{MetaOutcome, MetaRejection, audit};
 use crate::machine::LoadError;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::Revision;
 use crate::model::access::password::is_password_id;
@@ -39,7 +39,7 @@ use view::{can_administer, is_valid};
 pub const ADMIN_USER: &str = "admin";
 
 /// Validates a command as far as possible without the catalog's state. Returns whether the command requires
-/// [`Feature::AccessControl`].
+/// `FrozenRule::AccessControl`.
 pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
     match op {
         Op::CreateUser(user) => validate::new_user(user)?,
@@ -69,9 +69,9 @@ pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
         Op::InitCluster(init) => {
             if let Some(key) = &init.admin {
                 validate::admin_key(key)?;
-                if !Feature::AccessControl.is_active(init.cluster_version) {
+                if !FrozenRule::AccessControl.is_active(init.cluster_version) {
                     return Err(MetaRejection::UpgradeNeeded {
-                        needed: Feature::AccessControl.version(),
+                        needed: FrozenRule::AccessControl.version(),
                         active: init.cluster_version.max(1),
                     });
                 }
@@ -90,6 +90,7 @@ pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
         | Op::UndrainNode(_)
         | Op::RemoveNode(_)
         | Op::SetClusterVersion(_)
+        | Op::Migrate(_)
         | Op::UpdateSettings(_)
         | Op::SetMetaVoters(_)
         | Op::ReplaceMetaReplica(_)
@@ -118,7 +119,7 @@ pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
     Ok(true)
 }
 
-/// Returns whether a command requires [`Feature::Passwords`].
+/// Returns whether a command requires [`FrozenRule::Passwords`].
 pub(super) fn adds_password(op: &Op) -> bool {
     let is_password = |added: &v1::Credential| {
         is_password_id(&added.id) && matches!(added.kind, Some(v1::credential::Kind::KeySha256(_)))

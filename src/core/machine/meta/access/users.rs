@@ -11,6 +11,7 @@ use super::validate::{bad_grant, bad_user, home_credentials, too_many_credential
 use super::view::{UserView, can_administer, certificate_name, has_admin_role, is_valid};
 use super::{ADMIN_USER, AccessRules, changed_grants};
 use crate::machine::meta::commit::{Applied, Commit};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::machine::{MetaMachine, MetaRejection};
 use crate::model::access::ROLE_ADMIN;
@@ -392,7 +393,7 @@ impl MetaMachine {
     ) -> Applied {
         let mut revoked = update.remove_credentials.clone();
         revoked.retain(|id| {
-            self.cluster.has(Feature::SharedRevocations)
+            self.cluster.has(FrozenRule::SharedRevocations)
                 && self.access.view().key_holder(id).is_some()
                 && update.add_credentials.iter().all(|added| credential_id(added) != *id)
         });
@@ -401,7 +402,7 @@ impl MetaMachine {
             .add_credentials
             .iter()
             .any(|added| certificate_name(added).is_some());
-        if !is_carried || adds_certificate || !self.cluster.has(Feature::CarriedUserKeys) {
+        if !is_carried || adds_certificate || !self.cluster.has(FrozenRule::CarriedUserKeys) {
             home_credentials(&update.name, &update.add_credentials)?;
         }
         let commit = if !is_carried {

@@ -295,6 +295,8 @@ pub(super) fn describe(
             ];
             event("cluster.settings", "", "", details)
         }
+        // A node proposes it, and it has no caller.
+        Op::Migrate(_) => return None,
         Op::SetClusterVersion(set) => event("cluster.upgrade", "", "", [("version", set.version.to_string())]),
         Op::RecordBackup(backup) => {
             let details = [

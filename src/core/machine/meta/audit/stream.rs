@@ -1,13 +1,12 @@
 //! Creates the streams of the system namespace, and protects them from other commands.
 
-use mainstem_protocol::feature::Feature;
-
 use crate::machine::meta::cluster::ClusterState;
 use crate::machine::meta::commit::{Applied, Commit};
 use crate::machine::meta::group_table::GroupTable;
 use crate::machine::meta::node_table::NodeTable;
 use crate::machine::meta::spec_of;
 use crate::machine::meta::stream_table::StreamTable;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::placement::NodeShape;
 use crate::machine::port::ShardSink;
 use crate::machine::{MetaMachine, MetaOutcome, MetaRejection};
@@ -193,7 +192,7 @@ pub(in crate::machine::meta) fn check_protection(
     streams: &StreamTable,
     op: &Op,
 ) -> Result<(), MetaRejection> {
-    if !cluster.has(Feature::AuditLog) {
+    if !cluster.has(FrozenRule::AuditLog) {
         return Ok(());
     }
     let by_name = |namespace: &str, name: &str| {

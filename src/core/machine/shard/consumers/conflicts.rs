@@ -7,6 +7,7 @@ use mainstem_protocol::feature::Feature;
 
 use super::table::ConsumerTable;
 use crate::machine::consumer::{ConsumerState, hidden_from};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::ShardSink;
 use crate::machine::shard::ShardMachine;
 use crate::model::Sequence;
@@ -81,14 +82,23 @@ impl ShardMachine {
     ///
     /// A shard `is_outdated` if it still awaits consumers, as after a recovery. It then records no outcome, so that the
     /// decisions of the other shards prevail when the first shard collects them.
-    pub(in crate::machine::shard) fn resolve_conflicts(&mut self, sink: &mut dyn ShardSink, is_outdated: bool) {
+    pub(in crate::machine::shard) fn resolve_conflicts(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        level: u32,
+        is_outdated: bool,
+    ) {
+        let has_versions = Feature::ConsumerSets.is_active(level);
+        if has_versions && !is_outdated {
+            self.end_local_set();
+        }
         for id in self.hiding_consumers() {
             let retained = self.store.floor()..self.store.tail();
-            if self
-                .consumers
-                .get_mut(id)
-                .is_some_and(|state| state.merge_hidden_offset(retained))
-            {
+            let Some(state) = self.consumers.get_mut(id) else {
+                continue;
+            };
+            let is_marked = has_versions && state.mark_merged_group();
+            if state.merge_hidden_offset(retained) || is_marked {
                 self.write_consumer(sink, id);
             }
         }
@@ -143,7 +153,7 @@ impl ShardMachine {
             return replaced.shadowed().cloned();
         }
         let part = replaced.checkpoint().into_iter().next()?;
-        Some(hidden_from(&part, Feature::CompleteCopies.version(), false))
+        Some(hidden_from(&part, FrozenRule::CompleteCopies.version(), false))
     }
 
     pub(super) fn restore_original(&mut self, sink: &mut dyn ShardSink, original: Option<ConsumerState>) {

@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use mainstem_protocol::feature::Feature;
 
 use crate::machine::consumer::{CheckpointPart, ConsumerState, hidden_from};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::ShardSink;
 use crate::machine::shard::ShardMachine;
 use crate::model::Sequence;
@@ -74,7 +75,7 @@ impl ShardMachine {
         // At a promotion, local consumers are rewritten too, so that they are exported to the shard's mirrors.
         let affected = self
             .consumers()
-            .filter(|(_, state)| follows || Feature::StandbyConsumers.is_active(level) || state.is_standby());
+            .filter(|(_, state)| follows || FrozenRule::StandbyConsumers.is_active(level) || state.is_standby());
         let ids: Vec<u64> = affected.map(|(id, _)| id).collect();
         for id in ids {
             if let Some(state) = self.consumers.get_mut(id) {
@@ -115,7 +116,7 @@ impl ShardMachine {
         if let Some(existing) = &changes.existing {
             self.retain_standby(sink, level, &existing.ids.iter().copied().collect());
         }
-        let settings_only = changes.settings_only && Feature::CompleteCopies.is_active(level);
+        let settings_only = changes.settings_only && FrozenRule::CompleteCopies.is_active(level);
         for part in &parts {
             let known = self.consumers.get(part.consumer.id);
             if known.is_none() && self.consumers.len() >= CONSUMERS_WITH_STANDBY_MAX {
@@ -125,6 +126,9 @@ impl ShardMachine {
                 Some(capped) => outcome.capped |= capped,
                 None => outcome.set_status(ImportStatus::OutOfOrder),
             }
+        }
+        if Feature::ConsumerSets.is_active(level) {
+            self.note_imported_version(sink, changes.version);
         }
         outcome
     }
@@ -150,7 +154,7 @@ impl ShardMachine {
 
     /// Deletes a consumer that the origin has removed.
     fn drop_original(&mut self, sink: &mut dyn ShardSink, level: u32, id: u64) {
-        if Feature::CompleteCopies.is_active(level) {
+        if FrozenRule::CompleteCopies.is_active(level) {
             self.drop_consumer(sink, id);
         } else {
             self.drop_state(sink, id);
@@ -190,7 +194,7 @@ impl ShardMachine {
         let namesake = self.consumers.same_name(part.consumer).map(|other| other.id);
         if let Some(local) = namesake.filter(|other| !self.is_standby(*other)) {
             self.set_shadowed(sink, local, Some(hidden_from(part.encoded, level, settings_only)));
-            if Feature::CompleteCopies.is_active(level) {
+            if FrozenRule::CompleteCopies.is_active(level) {
                 self.forget_removal(sink, id);
             }
             return Some(false);

@@ -28,6 +28,7 @@ pub(super) use self::block::{decode_runs, encode_runs, sequences_of};
 use self::index::Index;
 use super::timers::push_sequence;
 use crate::machine::LoadError;
+use crate::machine::migrate::FrozenRule;
 use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 
@@ -139,7 +140,7 @@ impl IdWindow {
             return self.insert_scoped(message, sequence);
         }
         self.insert_fingerprint(Fingerprint::of(message.id), sequence)?;
-        if !Feature::IdFingerprints.is_active(level) {
+        if !FrozenRule::IdFingerprints.is_active(level) {
             self.fresh.texts.get_or_insert_default().push(message.id);
         }
         Ok(())
@@ -181,7 +182,7 @@ impl IdWindow {
     pub fn insert_mirrored(&mut self, level: u32, subject: &[u8], id: &str, sequence: Sequence) {
         if Feature::SubjectIds.is_active(level) {
             self.supersede(Fingerprint::in_subject(subject, id), sequence);
-        } else if Feature::ReusedIds.is_active(level) {
+        } else if FrozenRule::ReusedIds.is_active(level) {
             self.supersede(Fingerprint::of(id), sequence);
         } else {
             let scope = IdScope::Shard;

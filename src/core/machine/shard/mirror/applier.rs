@@ -3,8 +3,7 @@
 use std::cell::RefCell;
 use std::ops::Range;
 
-use mainstem_protocol::feature::Feature;
-
+use crate::machine::migrate::FrozenRule;
 use crate::machine::outcome::MirrorRejection;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::machine::shard::dedup::Deduplication;
@@ -55,7 +54,7 @@ impl MirrorApplier<'_> {
         // Mirrored messages do not update the cache of last messages.
         self.store.forget_last_messages();
         self.dedup.follow_time(sink, self.config, clock, level, mirror);
-        if Feature::MirrorDeduplication.is_active(level)
+        if FrozenRule::MirrorDeduplication.is_active(level)
             && let Some(page) = &mirror.dedup
         {
             self.deleted_ids = DeletedIds::of(page);
@@ -81,7 +80,7 @@ impl MirrorApplier<'_> {
             stored
         });
         self.dedup.write_superseded_ids(sink);
-        if Feature::CompleteCopies.is_active(level) {
+        if FrozenRule::CompleteCopies.is_active(level) {
             self.dedup.follow_uncertain(sink, mirror);
         }
         if let Some(rejection) = stored? {
@@ -116,11 +115,11 @@ impl MirrorApplier<'_> {
                 .gathered
                 .iter()
                 .for_each(|stamp| self.sources.advance(stamp.source, stamp.upto));
-            if Feature::SourceFamilies.is_active(level) {
+            if FrozenRule::SourceFamilies.is_active(level) {
                 self.sources.follow_families(&mirror.gathered);
             }
         }
-        if Feature::MarkerExpiry.is_active(level) {
+        if FrozenRule::MarkerExpiry.is_active(level) {
             self.retention.follow_expired_marker(mirror.expired_marker);
         }
         self.dedup.forget_mirrored(sink, self.config, level);
@@ -134,7 +133,8 @@ impl MirrorApplier<'_> {
             None if mirror.is_empty => Sequence::new(mirror.floor),
             None => Sequence::FIRST,
         };
-        Feature::CompleteCopies.is_active(self.store.level()) && end.max(self.store.tail()).get() < mirror.complete_at
+        FrozenRule::CompleteCopies.is_active(self.store.level())
+            && end.max(self.store.tail()).get() < mirror.complete_at
     }
 
     /// Returns the messages of `subjects` below the origin's floor whose replacements are already stored. Deleting them
@@ -229,10 +229,11 @@ impl MirrorApplier<'_> {
             let base = *first.get_or_insert(batch.base);
             if let Some(instructions) = &mirrored.instructions {
                 self.retention.collect_ttls(&instructions.ttls, &batch);
-                self.schedules.collect(&instructions.schedules, &batch);
+                self.schedules
+                    .collect(&instructions.schedules, &batch, self.store.level());
             }
             let level = self.store.level();
-            if Feature::CompleteCopies.is_active(level)
+            if FrozenRule::CompleteCopies.is_active(level)
                 && mirrored.is_placeholder()
                 && let Some(page) = &mirror.dedup
             {

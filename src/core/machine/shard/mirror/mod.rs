@@ -7,10 +7,9 @@ mod applier;
 mod promotion;
 pub(super) mod state;
 
-use mainstem_protocol::feature::Feature;
-
 use super::ShardMachine;
 use super::epochs::Epochs;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::outcome::{MirrorOutcome, MirrorRejection};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::TimeUs;
@@ -48,10 +47,10 @@ impl ShardMachine {
             return Ok(MirrorOutcome::Rejected(rejection));
         }
         self.clock = self.clock.max(TimeUs::new(mirror.clock_us));
-        if Feature::WatchResync.is_active(level) {
+        if FrozenRule::WatchResync.is_active(level) {
             self.note_missed_marker(mirror);
         }
-        if Feature::CompleteCopies.is_active(level) {
+        if FrozenRule::CompleteCopies.is_active(level) {
             self.track_first_copy(mirror.origin_tail);
             self.note_replacements(mirror.replaced_below.min(mirror.origin_tail));
             self.add_lost_backlog(mirror.lost_backlog.unwrap_or_default());
@@ -70,13 +69,13 @@ impl ShardMachine {
             };
             applier.apply(view, sink, shard.clock, level, mirror)
         })?;
-        if Feature::CompleteCopies.is_active(level) {
+        if FrozenRule::CompleteCopies.is_active(level) {
             self.hold_for_schedules(mirror, old_tail);
             if mirror.origin_revision > 0 {
                 self.confirmation.origin_revision = mirror.origin_revision;
             }
         }
-        if Feature::WatchResync.is_active(level)
+        if FrozenRule::WatchResync.is_active(level)
             && !trimmed.more
             && let Some(sent) = mirror.deletions_sent
         {

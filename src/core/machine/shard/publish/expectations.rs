@@ -4,6 +4,7 @@ use mainstem_protocol::feature::Feature;
 
 use super::Entry;
 use super::subjects::Subjects;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::outcome::PublishRejection;
 use crate::machine::port::{ShardView, ViewError};
 use crate::machine::shard::ShardMachine;
@@ -20,13 +21,20 @@ impl ShardMachine {
         subjects: &Subjects,
     ) -> Result<Option<PublishRejection>, ViewError> {
         if let Some(expected) = expect.last_sequence {
-            let actual = Sequence::new(self.store.tail().get() - 1);
-            let is_unused = expected == 0 && self.store.tail() == first_sequence(&self.config);
-            if actual.get() != expected && !is_unused {
+            let tail = self.store.tail();
+            let end = if Feature::GapConditions.is_active(entry.level) {
+                self.epochs().before_gaps(tail)
+            } else {
+                tail
+            };
+            let actual = Sequence::new(end.get() - 1);
+            let is_unused = expected == 0 && end == first_sequence(&self.config);
+            // Clients also derive the last sequence from the tail.
+            if actual.get() != expected && tail.get() - 1 != expected && !is_unused {
                 return Ok(Some(PublishRejection::LastSequence { actual }));
             }
         }
-        let others = if Feature::MultiSubjectConditions.is_active(entry.level) {
+        let others = if FrozenRule::MultiSubjectConditions.is_active(entry.level) {
             expect.subjects.as_slice()
         } else {
             &[]
@@ -60,7 +68,7 @@ impl ShardMachine {
         subjects: &Subjects,
         budget: &mut usize,
     ) -> Result<Option<Sequence>, ViewError> {
-        let filter = if Feature::WildcardLookups.is_active(entry.level) {
+        let filter = if FrozenRule::WildcardLookups.is_active(entry.level) {
             wildcard_filter(subject)
         } else {
             None

@@ -12,11 +12,10 @@ pub(crate) mod subjects;
 
 use std::cell::RefCell;
 
-use mainstem_protocol::feature::Feature;
-
 use super::ShardMachine;
 use super::ids::{IdScope, MessageId};
-use super::schedules::{delivery_number, is_renewal, replaces_existing};
+use super::schedules::{delivery_number, is_copy, is_renewal, named_positions, replaces_existing};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::outcome::{Duplicate, DuplicateItem, ItemOutcome, PublishRejection, StoredItem};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::batch::BatchView;
@@ -191,9 +190,15 @@ impl ShardMachine {
         items: &[pb::PublishItem],
         scratch: &mut Scratch,
     ) -> Result<Vec<ItemOutcome>, ViewError> {
-        let mut outcomes = Vec::with_capacity(items.len());
+        let (mut outcomes, mut copies) = (Vec::with_capacity(items.len()), Vec::new());
         for item in items {
+            let start = self.store.tail().since(entry.base) as u32;
             outcomes.push(self.apply_item(entry, sink, item, scratch)?);
+            copies.extend(is_copy(item).then(|| start..self.store.tail().since(entry.base) as u32));
+        }
+        let (shard, stored) = ((&self.store, &self.config), (&mut scratch.subjects, &copies[..]));
+        for renewal in self.schedules.displaced(entry.view, shard, stored, self.clock)? {
+            self.apply_item(entry, sink, &renewal, scratch)?;
         }
         let (view, base, subjects) = (entry.view, entry.base, &mut scratch.subjects);
         let (store, epoch_start) = (&mut self.store, self.mirror.epoch_start());
@@ -206,7 +211,7 @@ impl ShardMachine {
         self.dedup
             .finish_publish(sink, entry.level, base..store.tail(), entry.term);
         // A message that no consumer wants must not displace another one. Earlier levels apply the limits first.
-        let drops_first = Feature::CompleteCopies.is_active(entry.level);
+        let drops_first = FrozenRule::CompleteCopies.is_active(entry.level);
         if drops_first {
             self.drop_unwanted(view, sink, base)?;
         }
@@ -227,12 +232,12 @@ impl ShardMachine {
         item: &pb::PublishItem,
         scratch: &mut Scratch,
     ) -> Result<ItemOutcome, ViewError> {
-        if Feature::ProducerEviction.is_active(entry.level) {
+        if FrozenRule::ProducerEviction.is_active(entry.level) {
             item.closed.iter().for_each(|stamp| self.dedup.close_producer(stamp));
         }
         let changed = self.changed_since(item);
         let Some(stamp) = &item.producer else {
-            let source = if Feature::Sources.is_active(entry.level) {
+            let source = if FrozenRule::Sources.is_active(entry.level) {
                 item.source.as_ref()
             } else {
                 None
@@ -354,7 +359,7 @@ impl ShardMachine {
                 rejection,
                 PublishRejection::MessageTooLarge { .. } | PublishRejection::TooManyIds { .. }
             );
-            if Feature::StaleLimits.is_active(entry.level)
+            if FrozenRule::StaleLimits.is_active(entry.level)
                 && is_other
                 && (is_limit || (item.divisible && rejection == PublishRejection::LargerThanStream))
             {
@@ -393,7 +398,9 @@ impl ShardMachine {
         fresh_before: usize,
     ) -> Result<ScannedItem, PublishRejection> {
         // Earlier releases cannot decode such a batch, which the transform of a source can produce.
-        if !Feature::RaisedLimits.is_active(self.store.level()) && crate::model::batch::has_long_subjects(&item.batch) {
+        if !FrozenRule::RaisedLimits.is_active(self.store.level())
+            && crate::model::batch::has_long_subjects(&item.batch)
+        {
             return Err(PublishRejection::BadBatch);
         }
         let view = BatchView::trusted(item.batch.clone()).map_err(|_| PublishRejection::BadBatch)?;
@@ -505,7 +512,7 @@ impl ShardMachine {
         if fresh > 0 && self.dedup.ids().len() > max as usize {
             return Ok(Some(PublishRejection::IdsFull { max }));
         }
-        if Feature::IdShares.is_active(entry.level)
+        if FrozenRule::IdShares.is_active(entry.level)
             && fresh > 0
             && let Some(max) = item.ids_share
             && self.dedup.ids().len() - fresh >= max as usize
@@ -513,23 +520,25 @@ impl ShardMachine {
             return Ok(Some(PublishRejection::IdsFull { max }));
         }
         // The size check looks up the messages that rollups replace, so the limit on their number must come first.
-        let checks_size_last = Feature::ReplacementCapacity.is_active(entry.level) && self.config.allow_rollup;
+        let checks_size_last = FrozenRule::ReplacementCapacity.is_active(entry.level) && self.config.allow_rollup;
         if !checks_size_last && let Some(rejection) = self.check_size(entry, item, scratch, found)? {
             return Ok(Some(rejection));
         }
         let subjects = &scratch.subjects;
         let divisible = item.divisible && found.view.len() > 1;
         let (groups, duplicates) = (scratch.groups.as_slice(), found.duplicates.as_slice());
-        if let Some(position) =
-            self.store
-                .first_over_subject_limit(entry.view, &self.config, subjects, groups, duplicates)?
+        let records = (subjects, groups, duplicates);
+        let named = named_positions(item, found.view.len());
+        if !replaces_existing(item)
+            && let Some(position) = self
+                .store
+                .first_over_subject_limit(entry.view, &self.config, records, &named)?
         {
             return Ok(Some(PublishRejection::SubjectFull { position, divisible }));
         }
-        let records = (subjects, groups, duplicates);
-        if let Some(position) = self
-            .schedules
-            .first_cancelling(entry.view, &self.store, (entry.base, item), records)?
+        if let Some(position) =
+            self.schedules
+                .first_cancelling(entry.view, &self.store, (entry.base, item), records, &named)?
         {
             return Ok(Some(PublishRejection::SubjectFull { position, divisible }));
         }
@@ -568,7 +577,7 @@ impl ShardMachine {
         }
         let (view, store, config) = (entry.view, &self.store, &self.config);
         let replaces = config.allow_rollup || (config.max_per_subject > 0 && !config.discard_new_per_subject);
-        let fits = if Feature::ReplacementCapacity.is_active(entry.level)
+        let fits = if FrozenRule::ReplacementCapacity.is_active(entry.level)
             && replaces
             && max_messages.min(max_bytes) < u64::MAX
         {
@@ -622,7 +631,7 @@ impl ShardMachine {
             rejected: found.duplicates.iter().map(|duplicate| duplicate.position).collect(),
             batch: found.view.encoded().clone(),
             // Nodes at cluster version 1 cannot decode a batch with a producer number.
-            producer: if Feature::BatchProvenance.is_active(entry.level) {
+            producer: if FrozenRule::BatchProvenance.is_active(entry.level) {
                 number_of(item)
             } else {
                 None
@@ -631,7 +640,7 @@ impl ShardMachine {
         let bytes = found.view.message_bytes() - found.duplicate_bytes;
         if let Some(instructions) = &item.instructions {
             self.retention.collect_ttls(&instructions.ttls, &batch);
-            self.schedules.collect(&instructions.schedules, &batch);
+            self.schedules.collect(&instructions.schedules, &batch, entry.level);
         }
         self.store.index_times(sink, &batch, &found.view);
         self.store.append(sink, batch, bytes);

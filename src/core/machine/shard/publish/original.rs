@@ -1,8 +1,8 @@
-//! Stores sourced batches at their original sequences. The sequences in between become deleted messages.
-
-use mainstem_protocol::feature::Feature;
+//! Stores sourced batches at their original sequences. The sequences in between become deleted messages. The copies
+//! in a successor keep only their append times.
 
 use super::{Entry, ShardMachine};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::outcome::PublishRejection;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::machine::shard::store::GAP_MAX;
@@ -10,7 +10,7 @@ use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 
 pub(super) fn position(level: u32, item: &pb::PublishItem) -> Option<&pb::OriginalPosition> {
-    if !Feature::JetStreamRules.is_active(level) {
+    if !FrozenRule::JetStreamRules.is_active(level) {
         return None;
     }
     item.instructions.as_ref()?.original.as_ref()
@@ -50,6 +50,9 @@ impl ShardMachine {
         item: &pb::PublishItem,
     ) -> Option<PublishRejection> {
         let (original, stamp) = (position(entry.level, item)?, item.source.as_ref()?);
+        if original.sequence == 0 {
+            return None;
+        }
         let tail = self.store.tail();
         let Some(gap) = original.sequence.checked_sub(tail.get()) else {
             return Some(PublishRejection::BadBatch);

@@ -9,9 +9,9 @@ mod stored;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use bytes::Bytes;
-use mainstem_protocol::feature::Feature;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
+use crate::machine::migrate::FrozenRule;
 use crate::machine::outcome::PublishRejection;
 use crate::model::limits::{PRODUCER_ANSWERS_MAX, PRODUCER_IDLE_PARTS};
 use crate::model::{Sequence, Term, TimeUs};
@@ -46,7 +46,7 @@ impl Digest {
     /// Returns the digest of the batch that the producer sent, for a log entry at feature level `level`.
     pub fn of(level: u32, item: &pb::PublishItem) -> Self {
         match item.digest {
-            _ if !Feature::BatchDigests.is_active(level) => Self::UNKNOWN,
+            _ if !FrozenRule::BatchDigests.is_active(level) => Self::UNKNOWN,
             Some(digest) => Self(digest),
             None if item.batch.is_empty() => Self::UNKNOWN,
             None => Self(batch_digest(&item.batch)),
@@ -242,7 +242,7 @@ impl Producers {
                 dirty: false,
             }
         });
-        if Feature::Kafka.is_active(level) && counts_records(stamp.epoch) {
+        if FrozenRule::Kafka.is_active(level) && counts_records(stamp.epoch) {
             return self.add_records(stamp, time, response);
         }
         // Each batch is mirrored only once, so this is never a retry. If its producer sequence was already consumed
@@ -347,7 +347,7 @@ impl Producers {
     /// stored a second time if it arrived after the eviction. The minimum time is longer for a producer with an open
     /// session, because it may still retry the batch.
     fn evict_one(&mut self, now: TimeUs, limits: ProducerLimits) -> bool {
-        if !Feature::ProducerEviction.is_active(limits.level) {
+        if !FrozenRule::ProducerEviction.is_active(limits.level) {
             return false;
         }
         let is_over = |&(time, _): &(TimeUs, u64)| {

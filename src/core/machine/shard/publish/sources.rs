@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use mainstem_protocol::feature::Feature;
 
+use crate::machine::migrate::FrozenRule;
 use crate::machine::outcome::PublishRejection;
 use crate::machine::shard::ShardMachine;
 use crate::wire::internal::v1::{Instructions, SourceFamily, SourceStamp};
@@ -14,7 +15,7 @@ use crate::wire::internal::v1::{Instructions, SourceFamily, SourceStamp};
 impl ShardMachine {
     /// Applies the instructions that the reader of a source sends with an empty batch.
     pub(super) fn apply_source_instructions(&mut self, level: u32, instructions: &Instructions) {
-        if Feature::SourceFamilies.is_active(level)
+        if FrozenRule::SourceFamilies.is_active(level)
             && let Some(family) = &instructions.source_family
         {
             self.sources.register(family);

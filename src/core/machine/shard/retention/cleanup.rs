@@ -5,9 +5,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use mainstem_protocol::feature::Feature;
-
 use super::Retention;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::{ShardView, ViewError};
 use crate::machine::shard::budget::WorkBudget;
 use crate::machine::shard::consumers::table::ConsumerTable;
@@ -49,7 +48,7 @@ impl Retention {
             RetentionPolicy::Unspecified | RetentionPolicy::Limits => self.bounds.max_per_subject > 0,
             RetentionPolicy::Interest | RetentionPolicy::WorkQueue => !consumers.is_empty(),
         };
-        let is_needed = Feature::PromotionCleanup.is_active(level) && self.has_size_limit() && may_have_obsolete;
+        let is_needed = FrozenRule::PromotionCleanup.is_active(level) && self.has_size_limit() && may_have_obsolete;
         if is_needed {
             self.schedule_scan(store);
         }
@@ -79,7 +78,7 @@ impl Retention {
     /// Returns whether a shard with a size limit is running the scan that follows its promotion.
     pub fn is_scanning_inherited(&self, epoch_start: Sequence, level: u32) -> bool {
         let is_inherited = self.limits_suspended || self.unchecked.end <= epoch_start.get();
-        Feature::PromotionCleanup.is_active(level) && self.is_cleaning_up() && is_inherited && self.has_size_limit()
+        FrozenRule::PromotionCleanup.is_active(level) && self.is_cleaning_up() && is_inherited && self.has_size_limit()
     }
 
     /// Returns the messages in `range` whose subject has at least `max_per_subject` newer messages.
@@ -175,7 +174,7 @@ impl Retention {
         );
         match self.bounds.max_per_subject {
             0 => false,
-            _ if !Feature::CompleteCopies.is_active(level) => true,
+            _ if !FrozenRule::CompleteCopies.is_active(level) => true,
             _ if self.bounds.discard_new_per_subject => false,
             1 => true,
             _ => !has_acks,

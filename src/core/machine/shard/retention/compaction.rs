@@ -9,10 +9,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use mainstem_protocol::feature::Feature;
-
 use super::Retention;
 use super::keys::KeyIndex;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::machine::shard::budget::SubjectQuota;
 use crate::machine::shard::lookup::cache::MessageLocation;
@@ -54,7 +53,7 @@ impl Scan {
 impl Retention {
     fn scan(&self, store: &MessageStore, target: Target, level: u32) -> Option<Scan> {
         let delay_us = self.bounds.compact_after_us?;
-        let spared = u64::from(Feature::LastMarker.is_active(level));
+        let spared = u64::from(FrozenRule::LastMarker.is_active(level));
         let markers_end = store.tail().get().saturating_sub(spared);
         let (end, delay_us, held_us) = match target {
             Target::Predecessors => (store.tail().get(), delay_us, 0),
@@ -81,18 +80,27 @@ impl Retention {
     /// Returns the earliest append time and the delay of each scan that has messages left.
     pub fn pending_compactions(&self, store: &MessageStore) -> impl Iterator<Item = (TimeUs, u64)> {
         // The level is known only while an entry is applied. At an earlier one, the last marker needs no deadline either.
-        let level = Feature::LastMarker.version();
+        let level = FrozenRule::LastMarker.version();
         let scans = TARGETS
             .into_iter()
             .filter_map(move |target| self.scan(store, target, level));
         scans.map(|scan| (scan.next_time(), scan.delay_us))
     }
 
+    /// Makes the scan for delete markers visit the messages from `first` on again.
+    pub fn rescan_markers(&mut self, first: Sequence) {
+        if let Some(cursor) = &mut self.cursors[Target::Markers as usize]
+            && first.get() < cursor.next
+        {
+            (cursor.next, cursor.time_us) = (first.get(), 0);
+        }
+    }
+
     /// Returns whether a scan's next message has long been due.
     fn is_late(&self, view: &dyn ShardView, store: &MessageStore, scan: &Scan, now: TimeUs) -> Result<bool, ViewError> {
         let slack_us = LATE_MIN_US.max(self.bounds.tombstone_ttl_us.unwrap_or(0) / 10);
         let latest_us = now.get().saturating_sub(scan.delay_us).saturating_sub(slack_us);
-        if !Feature::LastMarker.is_active(store.level()) || scan.cursor.time_us >= latest_us {
+        if !FrozenRule::LastMarker.is_active(store.level()) || scan.cursor.time_us >= latest_us {
             return Ok(false);
         }
         let next = store.batch_at(view, Sequence::new(scan.cursor.next))?;
@@ -197,8 +205,10 @@ fn advance(
         let range = scan.cursor.next..batch.end().get().min(scan.end);
         let mut quota = SubjectQuota::new(&work);
         store.each_record(view, std::slice::from_ref(&range), &mut work, |sequence, record| {
-            // Kafka clients see a message with a payload as a value, whatever its headers.
-            let is_marker = || is_removal(record.headers) && (key_prefix.is_none() || record.payload.is_empty());
+            let is_marker = || match key_prefix {
+                Some(_) => record.is_tombstone(),
+                None => is_removal(record.headers),
+            };
             let name = match key_prefix {
                 _ if target == Target::Markers && !is_marker() => None,
                 Some(prefix) => identity(prefix, record),

@@ -4,9 +4,8 @@
 
 use std::collections::HashMap;
 
-use mainstem_protocol::feature::Feature;
-
 use super::Retention;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::machine::shard::store::MessageStore;
 use crate::machine::shard::timers::push_sequence;
@@ -31,9 +30,9 @@ impl Retention {
         // A forced promotion can precede the deletion of replaced values, which would reappear when the current ones
         // expire. With a longer history, the shard cannot tell which messages the origin has deleted.
         let is_forced = new.awaits_consumers;
-        let has_replaced = Feature::CompleteCopies.is_active(level) && is_forced && new.max_per_subject == 1;
+        let has_replaced = FrozenRule::CompleteCopies.is_active(level) && is_forced && new.max_per_subject == 1;
         // Messages can overtake an edit that raises the limit. If a full subject rejects new messages, none has replaced another.
-        let rejects = Feature::CompleteCopies.is_active(level) && new.discard_new_per_subject;
+        let rejects = FrozenRule::CompleteCopies.is_active(level) && new.discard_new_per_subject;
         let may_have_excess = store.has_excess() || ((is_unfinished || has_replaced) && !rejects);
         let inherits_scan = old.follows && !new.follows && may_have_excess;
         if self.bounds.max_per_subject == 0 {

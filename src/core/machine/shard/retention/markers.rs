@@ -6,9 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use mainstem_protocol::feature::Feature;
-
 use super::Retention;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::machine::shard::store::{MessageStore, single};
 use crate::machine::shard::timers::OWN_REVISION;
@@ -128,7 +127,7 @@ impl Retention {
         level: u32,
         expired: &ExpiredSubjects,
     ) -> Result<(), ViewError> {
-        if !Feature::MarkerExpiry.is_active(level) {
+        if !FrozenRule::MarkerExpiry.is_active(level) {
             return Ok(());
         }
         let Some(highest) = expired.markers.values().max() else {
@@ -140,7 +139,7 @@ impl Retention {
             return Ok(());
         }
         // After a forced promotion, a subject can exceed its history.
-        let count = if Feature::CompleteCopies.is_active(level) {
+        let count = if FrozenRule::CompleteCopies.is_active(level) {
             usize::MAX
         } else {
             history

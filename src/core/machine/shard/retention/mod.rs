@@ -12,13 +12,13 @@ mod ttl;
 
 use std::collections::BTreeMap;
 
-use mainstem_protocol::feature::Feature;
 use std::ops::Range;
 
 use super::budget::WorkBudget;
 use super::store::MessageStore;
 use super::store::limits::{SizeLimits, Surplus};
 use super::store::trim::{Rule, Trimmed};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::limits::MESSAGE_BYTES_MAX;
 use crate::model::{Sequence, TimeUs};
@@ -132,7 +132,7 @@ impl Retention {
             // The index of keys must cover the messages that compaction has already passed.
             self.cursors = [None; 2];
         }
-        if !Feature::CompleteCopies.is_active(level) && new.limits != old.limits {
+        if !FrozenRule::CompleteCopies.is_active(level) && new.limits != old.limits {
             self.surplus = Surplus::default();
         }
         let (old, new) = (old.limits.unwrap_or_default(), new.limits.unwrap_or_default());

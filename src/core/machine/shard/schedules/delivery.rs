@@ -2,13 +2,15 @@
 
 use std::ops::Range;
 
+use mainstem_protocol::feature::Feature;
+
 use super::timing::Timing;
 use crate::machine::port::{ShardView, ViewError};
 use crate::machine::shard::budget::{SubjectQuota, WorkBudget};
 use crate::machine::shard::store::MessageStore;
 use crate::machine::shard::timers::{OWN_REVISION, push_sequence};
 use crate::model::batch::{BatchBuilder, BatchView, BuildError, Codec, RecordFields, RecordView};
-use crate::model::schedule::{TARGET, is_of_schedule, value_of};
+use crate::model::schedule::{OWNER, TARGET, is_of_schedule, value_of};
 use crate::model::{Sequence, StoredBatch};
 use crate::wire::internal::v1 as pb;
 
@@ -88,7 +90,7 @@ impl Delivery {
             }
             let is_current = !timing.replaces || store.last_by_subject(view, record.subject)? == Some(sequence);
             if is_current && !self.is_paused {
-                let pushed = self.push(sequence, &record, timing);
+                let pushed = self.push((sequence, &record), timing, work.level());
                 pushed.map_err(|error| {
                     let shard = store.shard();
                     ViewError(format!("shard {shard}: message {at} cannot be delivered: {error}"))
@@ -106,7 +108,12 @@ impl Delivery {
 
     /// Adds the copy of a due scheduled message. Each batch holds copies of consecutive messages, so that a mirror can
     /// tell from the batch which scheduled messages to delete.
-    fn push(&mut self, sequence: Sequence, record: &RecordView<'_>, timing: Timing) -> Result<(), BuildError> {
+    fn push(
+        &mut self,
+        (sequence, record): (Sequence, &RecordView<'_>),
+        timing: Timing,
+        level: u32,
+    ) -> Result<(), BuildError> {
         let fits = |first: Original| {
             let is_next = first.sequence + u64::from(self.batch.len()) == sequence.get();
             is_next && first.timing.ttl_us == timing.ttl_us && !first.timing.repeats && !timing.repeats
@@ -115,16 +122,17 @@ impl Delivery {
             self.end_batch();
         }
         let target = value_of(record.headers, TARGET).and_then(|target| std::str::from_utf8(target).ok());
-        let headers = record.headers.into_iter().filter(|(name, _)| !is_of_schedule(name));
+        let is_unknown = |name: &str| !Feature::Owners.is_active(level) && name.eq_ignore_ascii_case(OWNER);
+        let headers = record
+            .headers
+            .into_iter()
+            .filter(|(name, _)| !is_of_schedule(name) || is_unknown(name));
         let headers: Vec<_> = headers.collect();
         let fields = RecordFields {
             subject: target.unwrap_or(record.subject),
-            key: record.key,
             // The message ID belongs to the original. With the same ID, the copy would be dropped as a duplicate.
             message_id: None,
-            event_time: record.event_time,
-            headers: &headers,
-            payload: record.payload,
+            ..record.with_headers(&headers)
         };
         let mut pushed = self.batch.push(&fields);
         if let Err(BuildError::Full { .. }) = pushed {

@@ -19,13 +19,15 @@ use super::publish::subjects::Subjects;
 use super::store::MessageStore;
 use super::store::index::Postings;
 use super::timers::{OWN_REVISION, add_runs, push_sequence, runs_of, split, stamp_correction};
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::{ShardSink, ShardView, TimerKind, ViewError};
 use crate::model::schedule::waits;
 use crate::model::{OF_SCHEDULE, ProducerNumber, Sequence, ShardId, StoredBatch, TimeUs};
 use crate::wire::internal::v1 as pb;
 pub(super) use delivery::Delivery;
 use delivery::OpenBatch;
-pub(super) use renewal::{Renewals, is_renewal};
+pub(super) use names::named_positions;
+pub(super) use renewal::{Renewals, is_copy, is_renewal};
 use timing::Timing;
 
 /// The longest delay with which a writer cluster with a correct clock is assumed to deliver a scheduled message.
@@ -65,9 +67,12 @@ impl Schedules {
     }
 
     /// Collects the scheduled messages of a batch that has just been stored.
-    pub fn collect(&mut self, schedules: &[pb::Schedule], batch: &StoredBatch) {
+    pub fn collect(&mut self, schedules: &[pb::Schedule], batch: &StoredBatch, level: u32) {
         for schedule in schedules {
-            let owner = schedule.owner.clone().map(|owner| (owner.user, owner.target));
+            let owner = match &schedule.owner {
+                Some(owner) if Feature::Owners.is_active(level) => Some((owner.user.clone(), owner.target.clone())),
+                Some(_) | None => None,
+            };
             let key = (batch.append_time, Timing::of(schedule), owner);
             add_runs(self.pending.entry(key).or_default(), batch, &schedule.runs);
         }
@@ -142,7 +147,7 @@ impl Schedules {
     pub fn follow(&mut self, mirror: &pb::Mirror, level: u32) -> Vec<Range<u64>> {
         // A delivery may have been deleted before it could be mirrored.
         match mirror.repeated_until_us {
-            _ if !Feature::CopiedTimers.is_active(level) => {}
+            _ if !FrozenRule::CopiedTimers.is_active(level) => {}
             Some(until) => self.repeated_until = self.repeated_until.max(TimeUs::new(until)),
             None => self.assume_delivered(TimeUs::new(mirror.clock_us)),
         }
@@ -153,7 +158,7 @@ impl Schedules {
             };
             match number.sequence {
                 0 => self.repeated_until = self.repeated_until.max(TimeUs::new(batch.append_time_us)),
-                count if Feature::CompleteCopies.is_active(level) => {
+                count if FrozenRule::CompleteCopies.is_active(level) => {
                     for offset in (0..batch.record_count).take_while(|offset| u64::from(*offset) < count) {
                         if batch.deleted.binary_search(&offset).is_err() {
                             push_sequence(&mut originals, number.producer_id + u64::from(offset));
@@ -186,7 +191,7 @@ impl Schedules {
     ) -> Result<Delivery, ViewError> {
         let now = TimeUs::new(expire.due_us);
         // A suspension only postpones the expiry. Mirrors cannot tell from a delivery that it has no timer.
-        let keeps_ttls = config.allow_ttl || Feature::CopiedTimers.is_active(work.level());
+        let keeps_ttls = config.allow_ttl || FrozenRule::CopiedTimers.is_active(work.level());
         let mut delivery = Delivery::new(keeps_ttls);
         let Some(mut at) = self.due_for_delivery(config).filter(|next| *next <= now) else {
             return Ok(delivery);

@@ -22,27 +22,33 @@ pub(super) fn is_named(record: &RecordView<'_>) -> bool {
     waits(record.headers) && target.is_some_and(|target| target != record.subject.as_bytes())
 }
 
+/// Returns the positions of the named schedules in a batch of `count` records.
+pub(crate) fn named_positions(item: &pb::PublishItem, count: u32) -> BTreeSet<u32> {
+    let schedules = item.instructions.iter().flat_map(|all| &all.schedules);
+    let named = schedules.filter(|schedule| schedule.replaces);
+    named.flat_map(|schedule| positions(&schedule.runs, count)).collect()
+}
+
 impl Schedules {
     /// Returns the position of the first message of a batch that would cancel a schedule without replacing it. The current log
-    /// entry starts at `base`, and `groups` has the index of each record's subject.
+    /// entry starts at `base`, `groups` has the index of each record's subject, and `named` is [`named_positions`].
     pub fn first_cancelling(
         &self,
         view: &dyn ShardView,
         store: &MessageStore,
         (base, item): (Sequence, &pb::PublishItem),
         (subjects, groups, duplicates): (&Subjects, &[u32], &[Duplicate]),
+        named: &BTreeSet<u32>,
     ) -> Result<Option<u32>, ViewError> {
         let none = pb::Instructions::default();
         let instructions = item.instructions.as_ref().unwrap_or(&none);
         let has_schedules = self.has_timers() || !self.pending.is_empty() || !instructions.schedules.is_empty();
-        // A copy has no client that could handle its rejection.
+        // A copy renews the schedule instead.
         let is_published = item.stream_revision != OWN_REVISION && item.source.is_none();
         if !Feature::LastingSchedules.is_active(store.level()) || !has_schedules || !is_published || item.is_jetstream {
             return Ok(None);
         }
         let count = groups.len() as u32;
-        let named = instructions.schedules.iter().filter(|schedule| schedule.replaces);
-        let named = BTreeSet::from_iter(named.flat_map(|schedule| positions(&schedule.runs, count)));
         let rollups = [&instructions.replace_subject, &instructions.replace_all];
         let rollups = BTreeSet::from_iter(rollups.into_iter().flat_map(|runs| positions(runs, count)));
         // Whether the last message of each subject that the batch has used so far is a named schedule.

@@ -1,7 +1,6 @@
 //! Computes the delivery times of a schedule.
 
-use mainstem_protocol::feature::Feature;
-
+use crate::machine::migrate::FrozenRule;
 use crate::model::TimeUs;
 use crate::wire::internal::v1 as pb;
 
@@ -48,7 +47,7 @@ impl Timing {
     /// if it has one, and otherwise the message's append time.
     pub(super) fn origin(self, stamped: TimeUs, level: u32) -> TimeUs {
         match self.at_us {
-            Some(start) if self.repeats && Feature::ScheduleStart.is_active(level) => TimeUs::new(start),
+            Some(start) if self.repeats && FrozenRule::ScheduleStart.is_active(level) => TimeUs::new(start),
             Some(_) | None => stamped,
         }
     }

@@ -2,10 +2,9 @@
 
 use std::ops::Range;
 
-use mainstem_protocol::feature::Feature;
-
 use super::MessageStore;
 use super::trim::Rule;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::machine::shard::budget::WorkBudget;
 use crate::machine::shard::lookup::cache::MessageLocation;
@@ -157,7 +156,7 @@ impl MessageStore {
         }
         let start = self.head_base(view, work)?;
         for deleted in deleted {
-            if Feature::CompleteCopies.is_active(work.level()) {
+            if FrozenRule::CompleteCopies.is_active(work.level()) {
                 self.delete_listed(view, sink, deleted, work)?;
                 continue;
             }
@@ -252,7 +251,7 @@ impl MessageStore {
         }
         // The stable sort merges the two ascending parts in linear time.
         holes.sort();
-        if Feature::BatchErasure.is_active(level) && self.should_erase(base, all, &holes, new) {
+        if FrozenRule::BatchErasure.is_active(level) && self.should_erase(base, all, &holes, new) {
             let level = level.max(self.written.level);
             match place {
                 AffectedBatch::Read(batch) => self.erase(sink, batch, &holes, level)?,

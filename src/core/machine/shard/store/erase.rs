@@ -5,9 +5,9 @@
 //! with no remaining messages shrinks to a small stub.
 
 use bytes::Bytes;
-use mainstem_protocol::feature::Feature;
 
 use super::MessageStore;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::{ShardSink, ViewError};
 use crate::model::batch::erased_batch;
 use crate::model::{Sequence, StoredBatch};
@@ -44,7 +44,7 @@ impl MessageStore {
         holes: &[u32],
         level: u32,
     ) -> Result<(), ViewError> {
-        if Feature::BatchStubs.is_active(level) && holes.len() as u64 == batch.stored_count() {
+        if FrozenRule::BatchStubs.is_active(level) && holes.len() as u64 == batch.stored_count() {
             if batch.batch.len() >= STUBBED_BYTES_MIN {
                 let stub = erased_batch(batch.record_count).filter(|stub| stub.len() < batch.batch.len());
                 self.shrink(sink, batch, stub);

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use mainstem_protocol::feature::Feature;
-
 use super::MessageStore;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::{Location, ShardSink, ShardView, ViewError};
 use crate::machine::shard::lookup::cache::MessageLocation;
 use crate::machine::shard::lookup::history::{
@@ -137,7 +136,7 @@ impl MessageStore {
     ) -> Option<Location> {
         // Counter streams are excluded, because the stored size of their messages differs from the size that was sent.
         let is_replaceable = config.locates_messages() && !config.counters;
-        if !Feature::SubjectLocations.is_active(self.written.level)
+        if !FrozenRule::SubjectLocations.is_active(self.written.level)
             || !is_replaceable
             || offsets.len() > POSTING_OFFSETS_MAX
         {

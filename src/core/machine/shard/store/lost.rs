@@ -1,8 +1,7 @@
 //! Deletes the messages of a batch that no replica can read. No batch is read, because its neighbours may be lost too.
 
-use mainstem_protocol::feature::Feature;
-
 use super::MessageStore;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::outcome::PurgeOutcome;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::machine::shard::ShardMachine;
@@ -40,7 +39,7 @@ impl ShardMachine {
     }
 
     fn record_loss(&mut self, sink: &mut dyn ShardSink, level: u32, gone: &[Sequence]) -> PurgeOutcome {
-        if Feature::WatchResync.is_active(level) && !gone.is_empty() {
+        if FrozenRule::WatchResync.is_active(level) && !gone.is_empty() {
             self.resync.get_or_insert_default().losses += 1;
         }
         self.dedup.purge_ids(sink, |ids, rewrite| ids.purge(gone, rewrite));

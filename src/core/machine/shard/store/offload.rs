@@ -56,7 +56,7 @@ impl ShardMachine {
         Ok(UpdateOutcome::Applied)
     }
 
-    /// Points outlines to another object. Reads nothing, because the new outlines have the same skeletons.
+    /// Points outlines to another object. Reads nothing, because the new skeletons have the same sizes, subjects and keys.
     pub fn apply_rewrite(&mut self, sink: &mut dyn ShardSink, rewrite: &pb::Rewrite) -> UpdateOutcome {
         let offloaded = self.store.offloaded;
         let mut records = detached(&rewrite.outlines);
@@ -64,6 +64,9 @@ impl ShardMachine {
         let is_current = self.is_current(rewrite.losses) && rewrite.generation == offloaded.generation + 1;
         match outline::span(&records) {
             Some(sequences) if is_current && sequences.end.get() <= offloaded.end => {
+                if rewrite.rescans_tombstones {
+                    self.retention.rescan_markers(sequences.start);
+                }
                 sink.replace_range(self.store.shard, sequences, &records);
                 self.store.offloaded.generation = rewrite.generation;
                 self.write(sink);
@@ -87,6 +90,11 @@ impl ShardMachine {
         let is_current = self.is_current(recall.losses) && recall.generation == offloaded.generation + 1;
         if !is_current || !(is_last || batches.is_empty()) {
             return Ok(UpdateOutcome::Stale);
+        }
+        if let Some(first) = batches.first()
+            && recall.rescans_tombstones
+        {
+            self.retention.rescan_markers(first.base);
         }
         self.store.restore_batches(view, sink, &batches)?;
         self.store.offloaded.generation = recall.generation;

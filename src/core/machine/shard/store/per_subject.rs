@@ -1,7 +1,7 @@
 //! Enforces `max_per_subject`, by deleting the oldest messages of each subject or by rejecting new messages.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use super::{MessageStore, single};
 use crate::machine::outcome::Duplicate;
@@ -38,7 +38,8 @@ impl MessageStore {
         base: Sequence,
     ) -> Result<(), ViewError> {
         let max = config.max_per_subject as usize;
-        if max == 0 {
+        // A due message cannot be rejected, so it exceeds the limit instead of replacing another one.
+        if max == 0 || (config.discard_new_per_subject && config.allow_schedules) {
             return Ok(());
         }
         let (mut gone, mut known) = (Vec::new(), Vec::new());
@@ -102,14 +103,13 @@ impl MessageStore {
     /// Returns the position of the first record in a batch that would exceed its subject's message limit.
     ///
     /// `groups` holds the index in `subjects` of each record's subject. `subjects` also counts the messages that
-    /// earlier batches of the same log entry have stored.
+    /// earlier batches of the same log entry have stored. The records at the positions `exempt` are not checked.
     pub fn first_over_subject_limit(
         &self,
         view: &dyn ShardView,
         config: &pb::ShardConfig,
-        subjects: &Subjects,
-        groups: &[u32],
-        duplicates: &[Duplicate],
+        (subjects, groups, duplicates): (&Subjects, &[u32], &[Duplicate]),
+        exempt: &BTreeSet<u32>,
     ) -> Result<Option<u32>, ViewError> {
         let max = config.max_per_subject as usize;
         if max == 0 || !config.discard_new_per_subject {
@@ -118,7 +118,7 @@ impl MessageStore {
         let mut duplicates = duplicates.iter().map(|duplicate| duplicate.position).peekable();
         let mut used: HashMap<u32, usize> = HashMap::new();
         for (position, group) in (0..).zip(groups) {
-            if duplicates.next_if_eq(&position).is_some() {
+            if duplicates.next_if_eq(&position).is_some() || exempt.contains(&position) {
                 continue;
             }
             let used = match used.entry(*group) {

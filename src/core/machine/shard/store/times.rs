@@ -3,9 +3,8 @@
 //! Each entry covers about [`RANGE_BYTES`] of consecutive messages, and its name has their highest timestamp. The entries
 //! are postings whose names start with [`TIME_INDEX_PREFIX`], so storage copies and reclaims them like the subject index.
 
-use mainstem_protocol::feature::Feature;
-
 use super::MessageStore;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::ShardSink;
 use crate::model::batch::BatchView;
 use crate::model::{Sequence, StoredBatch, TimeUs};
@@ -24,7 +23,7 @@ pub fn indexed_time(name: &str) -> Option<TimeUs> {
 impl MessageStore {
     /// Adds a batch that is being appended. `view` has its records.
     pub fn index_times(&mut self, sink: &mut dyn ShardSink, batch: &StoredBatch, view: &BatchView) {
-        if !Feature::TimeIndex.is_active(self.level()) {
+        if !FrozenRule::TimeIndex.is_active(self.level()) {
             return;
         }
         let (mut highest, mut has_event_time) = (0, false);

@@ -1,10 +1,9 @@
 //! Deletes a shard's oldest messages by age, by size limits, or up to a sequence. Trimming is exact to the message,
 //! even within a batch.
 
-use mainstem_protocol::feature::Feature;
-
 use super::MessageStore;
 use super::limits::SizeLimits;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::machine::shard::budget::WorkBudget;
 use crate::model::{Sequence, StoredBatch, TimeUs};
@@ -206,7 +205,7 @@ impl MessageStore {
             if head.messages == 0 {
                 self.floor = head.end;
                 // Even a deletion that must complete can stop here, because a later expiry skips the remaining batches.
-                if Feature::UniformWorkLimit.is_active(work.level()) && work.has_reached_read_limit() {
+                if FrozenRule::UniformWorkLimit.is_active(work.level()) && work.has_reached_read_limit() {
                     self.first_time = None;
                     return Ok(());
                 }
@@ -255,7 +254,7 @@ impl MessageStore {
             return Ok(head);
         }
         let (head, batch) = self.read_head(view)?;
-        if !Feature::UniformWorkLimit.is_active(work.level()) {
+        if !FrozenRule::UniformWorkLimit.is_active(work.level()) {
             work.add(&batch);
         }
         Ok(head)

@@ -5,8 +5,6 @@
 
 use std::ops::Range;
 
-use mainstem_protocol::feature::Feature;
-
 use super::{ShardReader, Source, Step};
 use crate::control::view::StreamView;
 use crate::error::ReadError;
@@ -28,7 +26,6 @@ impl ShardReader {
     pub async fn report_missed_deletions(
         &mut self,
         stream: &StreamView,
-        level: u32,
         mut known_marker: Sequence,
     ) -> Result<(), ReadError> {
         if self.watch.is_some() {
@@ -47,7 +44,7 @@ impl ShardReader {
         let is_original = stream.revision.get() == 1 && stream.copy.is_none();
         self.compacted = Some(Compacted {
             known_marker,
-            has_known_trims: !has_limits && is_original && Feature::CompleteCopies.is_active(level),
+            has_known_trims: !has_limits && is_original,
         });
         Ok(())
     }

@@ -71,7 +71,7 @@ impl<'a> Lag<'a> {
                 .map_or(&[][..], |progress| &progress.mirror);
             lag.is_partial |= shards.len() < stream.shards.len();
             for shard in shards {
-                lag.messages += shard.origin_tail.map_or(0, |origin| origin.saturating_sub(shard.tail));
+                lag.messages += shard.behind().unwrap_or(0);
                 lag.time_us = lag.time_us.max(shard.behind_us.unwrap_or(0));
                 lag.is_partial |= shard.behind_us.is_none();
                 lag.problem = lag

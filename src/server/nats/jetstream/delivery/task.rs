@@ -281,7 +281,7 @@ impl Task {
         self.stream = Some(consumer.stream().clone());
         let (mut puller, delivered) = consumer.into_puller().await?;
         puller.skip_below(self.config.opt_start_seq);
-        self.apply_priority_policy(&mut puller)?;
+        self.apply_priority_policy(&mut puller);
         if delivered == 0 {
             self.progress.last_sequence = 0;
         }

@@ -49,8 +49,8 @@ impl Upstream {
                 }
             }
             Self::Tunnel(outbox) => {
-                // After a `Redirect`, an older node would request the whole batch again. Such a node ignores the note of
-                // a response, and relays the status.
+                // The client's node reroutes a pull whose response names the new writer. Nodes of release 0.4.0 send and
+                // expect this form instead of a `Redirect`.
                 let Some(id) = operation_id(&pull.reply) else { return };
                 let headers = &pull.expired().finish();
                 Envelope::new(EnvelopeKind::Response, id)

@@ -12,7 +12,6 @@ use crate::jetstream::stream_config::Compression;
 use crate::jetstream::stream_config::{Source, StreamConfig};
 use crate::service::Permission;
 use crate::wire::{jetstream, v1};
-use mainstem_protocol::feature::Feature;
 
 /// Time limit for collecting the state of sources.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -90,13 +89,13 @@ impl Account<'_> {
         }
         // Existing sources keep their rules, so that repeating a request changes nothing.
         let had_no_sources = current.is_none_or(|current| current.sources.is_empty() && current.shards == 1);
-        if config.has_origins() && had_no_sources && self.service().supports(Feature::JetStreamRules) {
+        if config.has_origins() && had_no_sources {
             jetstream::enable_rules(&mut base);
         }
         // Only a change takes effect, so that repeating a request keeps a native edit.
         base.set_compression(if config.compression == old.compression {
             current.map(v1::StreamSpec::compression).unwrap_or_default()
-        } else if config.compression == Compression::S2 && self.service().supports(Feature::StreamCompression) {
+        } else if config.compression == Compression::S2 {
             v1::Compression::Zstd
         } else {
             v1::Compression::Unspecified

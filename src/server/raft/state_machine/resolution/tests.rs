@@ -118,7 +118,7 @@ fn successors(cluster: Cluster, id: usize) -> Vec<Cluster> {
     for reachable in 0..8_usize {
         let status = |peer: usize| (reachable & (1 << peer) != 0).then(|| describe(peer, cluster[peer]).1);
         let all = [0, 1, 2].map(|peer| (peer as u64, status(peer)));
-        let state = match describe(id, own).0.next_step(id as u64, &all, true) {
+        let state = match describe(id, own).0.next_step(id as u64, &all) {
             None => continue,
             // The gate refuses.
             Some(ResolutionStep::Promise(promise)) if promise.absent != 0 && own.has_sent_to_third => continue,

@@ -469,7 +469,7 @@ async fn with_keepalive<T>(
 async fn install(
     raft: &RaftHandle,
     vote: crate::types::Vote,
-    snapshot: Snapshot<crate::types::LeaderId, u64, openraft::impls::EmptyNode, GroupSnapshot>,
+    snapshot: Snapshot<crate::types::LeaderId, crate::types::Membership, GroupSnapshot>,
 ) -> Result<pb::SnapshotDone, ReceiveError> {
     let installed = raft
         .install_full_snapshot(vote, snapshot)

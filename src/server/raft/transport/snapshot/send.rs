@@ -6,7 +6,6 @@
 use std::time::{Duration, Instant};
 
 use openraft::Snapshot;
-use openraft::impls::EmptyNode;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -89,7 +88,7 @@ impl PeerConnection {
     pub(crate) async fn send_snapshot(
         &self,
         vote: Vote,
-        snapshot: Snapshot<LeaderId, u64, EmptyNode, GroupSnapshot>,
+        snapshot: Snapshot<LeaderId, crate::types::Membership, GroupSnapshot>,
     ) -> Result<Vote, SendError> {
         let bytes = snapshot.snapshot.bytes;
         let Content::Pinned(pin) = snapshot.snapshot.content else {

@@ -13,25 +13,11 @@ use crate::ServiceError;
 use crate::broker::ShardAccess;
 use crate::control::view::StreamView;
 use crate::wire::internal as pb;
-use crate::wire::v1::RetentionPolicy;
 
 const CONCURRENT_SHARDS_MAX: usize = 16;
 
 /// Consumers by ID.
 type Consumers = BTreeMap<u64, pb::ConsumerRecord>;
-
-/// Returns whether a shard may keep the position of its consumer `own`, whose record in the first shard is `wanted`.
-fn is_position_usable(stream: &StreamView, own: &pb::ConsumerRecord, wanted: &pb::ConsumerRecord) -> bool {
-    // The reconciliation undoes a later reset, but the skipped messages must still exist then.
-    let deletes_on_ack = matches!(
-        stream.spec.retention(),
-        RetentionPolicy::Interest | RetentionPolicy::WorkQueue
-    );
-    if deletes_on_ack && !own.has_same_edits(wanted) {
-        return false;
-    }
-    !own.misses_reset_of(wanted) && own.filter_revision == wanted.filter_revision
-}
 
 impl BackupHandler {
     pub(super) async fn align_consumers(&self, stream: &StreamView) -> Result<(), ServiceError> {
@@ -63,15 +49,14 @@ impl BackupHandler {
         own.retain(|id, own| {
             wanted
                 .get(id)
-                .is_some_and(|wanted| is_position_usable(stream, own, wanted))
+                .is_some_and(|wanted| own.keeps_restored_position(wanted, stream.spec.retention()))
         });
         if own.len() < count {
             // A standby consumer cannot be reset or edited, so it is removed and created again.
             let ids = own.keys().copied().collect();
             let changes = pb::ConsumerChanges {
                 existing: Some(pb::ConsumerIds { ids }),
-                checkpoints: Vec::new(),
-                settings_only: false,
+                ..pb::ConsumerChanges::default()
             };
             self.restore_consumers(stream, access, changes).await?;
         }

@@ -1,14 +1,7 @@
 //! Exports a shard from a pinned snapshot, one piece per call. The caller holds the cursor.
 //!
-//! Before cluster version 4, a node without a replica reads the live shard instead. The order of the phases then keeps the
-//! pieces consistent with each other, and the export fails if that is not enough:
-//!
-//! 1. Consumers. They come first, so that a message that was deleted by an acknowledgement is never left behind
-//!    without a consumer that would delete it.
-//! 2. Deletions in the messages of earlier runs. New pieces carry the deletions in their own messages.
-//! 3. The first retained sequence and other state. This phase also fixes the tail, which is therefore after every
-//!    message that has replaced a deleted one, and after every consumer's position.
-//! 4. Messages.
+//! The phases are: the consumers, the deletions in the messages of earlier runs, the IDs of trimmed messages, the first
+//! retained sequence and other state, and the messages.
 
 use std::sync::Arc;
 
@@ -43,22 +36,17 @@ fn end_of(batch: &pb::MirroredBatch) -> u64 {
     batch.base + stored_count(batch)
 }
 
-/// Returns whether a new message can cause the deletion of an earlier one that it replaces.
-fn replaces_messages(spec: &v1::StreamSpec) -> bool {
-    spec.replaces_messages() || spec.delete_marker_ttl_us.is_some()
-}
-
 /// The shard that an export reads.
 pub trait ExportSource {
     fn shard(&self) -> ShardId;
 
-    /// Takes a snapshot, if the cluster supports that.
-    fn pin(&self) -> impl Future<Output = Result<Option<pb::ExportSnapshot>, ReadError>>;
+    /// Takes a snapshot.
+    fn pin(&self) -> impl Future<Output = Result<pb::ExportSnapshot, ReadError>>;
 
-    /// Reads from a snapshot, or from the live shard.
+    /// Reads from a snapshot.
     fn read(
         &self,
-        snapshot: Option<pb::ExportSnapshot>,
+        snapshot: pb::ExportSnapshot,
         part: Option<Part>,
     ) -> impl Future<Output = Result<pb::ShardExcerpt, ReadError>>;
 }
@@ -73,19 +61,12 @@ impl ExportSource for ClusterShard {
         self.access.place.shard
     }
 
-    async fn pin(&self) -> Result<Option<pb::ExportSnapshot>, ReadError> {
+    async fn pin(&self) -> Result<pb::ExportSnapshot, ReadError> {
         self.broker.exports().pin(&self.access).await
     }
 
-    async fn read(
-        &self,
-        snapshot: Option<pb::ExportSnapshot>,
-        part: Option<Part>,
-    ) -> Result<pb::ShardExcerpt, ReadError> {
-        match snapshot {
-            Some(snapshot) => self.broker.exports().read(self.shard(), snapshot, part).await,
-            None => self.broker.live_excerpt(&self.access, part).await,
-        }
+    async fn read(&self, snapshot: pb::ExportSnapshot, part: Option<Part>) -> Result<pb::ShardExcerpt, ReadError> {
+        self.broker.exports().read(self.shard(), snapshot, part).await
     }
 }
 
@@ -162,7 +143,7 @@ impl<'a, S: ExportSource> Export<'a, S> {
             };
         }
         if self.cursor.phase() == ExportPhase::Done {
-            response.done = Some(self.finish().await?);
+            response.done = Some(self.finish().await);
         } else {
             self.position.cursor = Some(std::mem::take(&mut self.cursor));
             response.cursor = self.position.encode_to_vec().into();
@@ -171,7 +152,11 @@ impl<'a, S: ExportSource> Export<'a, S> {
     }
 
     async fn read(&self, part: Option<Part>) -> Result<pb::ShardExcerpt, ServiceError> {
-        match self.source.read(self.cursor.snapshot, part).await {
+        let snapshot = self
+            .cursor
+            .snapshot
+            .ok_or_else(|| interrupted("its cursor names no snapshot"))?;
+        match self.source.read(snapshot, part).await {
             Err(ReadError::BadCursor(why)) => Err(interrupted(&why)),
             result => Ok(result?),
         }
@@ -209,14 +194,13 @@ impl<'a, S: ExportSource> Export<'a, S> {
     async fn start(&mut self, continuation: &[u8]) -> Result<v1::ExportStart, ServiceError> {
         let previous = pb::ExportContinuation::decode(continuation)
             .map_err(|_| ServiceError::new(reason::BAD_BACKUP, "the previous run's continuation is damaged"))?;
-        self.cursor.snapshot = self.source.pin().await?;
+        self.cursor.snapshot = Some(self.source.pin().await?);
         let at = self.read(None).await?;
         let incremental = self.is_of_this_shard(&previous) && self.is_prefix(&previous, &at).await?;
         if incremental {
             (self.position.end, self.position.last_time_us) = (previous.end, previous.last_time_us);
         }
         self.cursor.shard_id = self.source.shard().get();
-        self.cursor.removed = at.tail.saturating_sub(Sequence::FIRST.get() + at.messages);
         self.cursor.deleted_from = Sequence::FIRST.get();
         self.cursor.set_phase(ExportPhase::Consumers);
         Ok(v1::ExportStart {
@@ -229,7 +213,7 @@ impl<'a, S: ExportSource> Export<'a, S> {
     }
 
     fn resume(&mut self, cursor: &[u8]) -> Result<(), ServiceError> {
-        let invalid = || interrupted("its cursor is invalid, or belongs to another shard or release");
+        let invalid = || interrupted("its cursor is invalid, or belongs to another shard");
         let position = pb::ExportContinuation::decode(cursor).ok();
         self.position = position.filter(|at| self.is_of_this_shard(at)).ok_or_else(invalid)?;
         self.cursor = self.position.cursor.take().ok_or_else(invalid)?;
@@ -353,22 +337,16 @@ impl<'a, S: ExportSource> Export<'a, S> {
         Ok(self.piece(Content::Messages(messages), Some(range)))
     }
 
-    async fn finish(&self) -> Result<v1::ExportedShard, ServiceError> {
-        let released = self.read(Some(Part::Release(true))).await;
-        let is_exact = self.cursor.snapshot.is_some() || released?.last_deletion <= self.cursor.removed;
-        if !is_exact && replaces_messages(&self.stream.spec) {
-            // The message that replaced a deleted one may be after the exported tail.
-            return Err(interrupted(
-                "messages were replaced, and a snapshot on another node needs cluster version 4",
-            ));
-        }
-        Ok(v1::ExportedShard {
+    async fn finish(&self) -> v1::ExportedShard {
+        // A snapshot that is not released here expires.
+        let _ = self.read(Some(Part::Release(true))).await;
+        v1::ExportedShard {
             floor: self.cursor.floor,
             tail: self.position.end,
-            messages: is_exact.then_some(self.cursor.messages),
+            messages: Some(self.cursor.messages),
             continuation: self.position.encode_to_vec().into(),
             consumers: self.cursor.consumers,
             overtaken: 0,
-        })
+        }
     }
 }

@@ -12,7 +12,6 @@ mod stored;
 
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use self::proposed_tails::ProposedTails;
@@ -50,24 +49,11 @@ fn bad_request(message: impl Into<String>) -> ServiceError {
 }
 
 impl BackupHandler {
-    async fn require_version(&self) -> Result<(), ServiceError> {
-        let is_active = || Feature::Backups.is_active(self.broker.view().feature_level());
-        if !is_active() {
-            self.control.catch_up().await?;
-        }
-        if is_active() {
-            return Ok(());
-        }
-        let message = "backup and restore need cluster version 3; see `mainstem cluster upgrade`";
-        Err(ServiceError::new(reason::UPGRADE_BLOCKED, message))
-    }
-
     /// Looks up an active stream, which may be one that is being restored. Fails unless it has the expected ID.
     async fn stream_with_id(&self, namespace: &str, name: &str, id: &str) -> Result<Arc<StreamView>, ServiceError> {
         if id.is_empty() {
             return Err(bad_request("the request has no `stream_id`"));
         }
-        self.require_version().await?;
         let has_id = |stream: &StreamView| stream.id.to_string() == id;
         if let Ok(stream) = self.broker.stream(namespace, name)
             && has_id(&stream)
@@ -89,7 +75,6 @@ impl BackupHandler {
         request: v1::ExportUsersRequest,
     ) -> Result<v1::ExportUsersResponse, ServiceError> {
         self.admission.ensure_member(context, Permission::Admin)?;
-        self.require_version().await?;
         // A stale copy of the catalog could put a revoked key into the backup.
         self.control.catch_up().await?;
         let access = self.control.view().access();
@@ -132,7 +117,6 @@ impl BackupHandler {
             .backup
             .ok_or_else(|| bad_request("the request has no `backup`"))?;
         let origin = context.origin(check_request_id(request.request_id)?);
-        self.require_version().await?;
         self.control.streams().record_backup(backup, origin).await?;
         Ok(v1::RecordBackupResponse {})
     }

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use super::import::{RANGE_SEQUENCES_MAX, gap_batch};
 use super::piece::PieceError;
+use crate::broker::export::epoch_mark_at;
 use crate::broker::mirror::stored_count;
 use crate::wire::internal::{self as pb, shard_piece::Content};
 use crate::wire::outline::SegmentName;
@@ -18,6 +19,10 @@ pub struct Recovery {
     /// The stored shard had not offloaded the messages below this sequence.
     first_offloaded: u64,
     deleted: Vec<Range<u64>>,
+    /// The stream's identity, and the shard's state at its last sweep.
+    exported: pb::PieceState,
+    /// Empty if they are unknown.
+    epochs: Vec<pb::EpochStart>,
     /// The kinds of timers that the messages can have.
     timers: pb::PieceMessages,
     /// The restored shard's positions after the pieces so far.
@@ -47,6 +52,12 @@ impl Recovery {
             floor: description.floor.max(state.floor).max(spec.first_sequence),
             first_offloaded: state.first,
             deleted: state.deleted_runs(),
+            exported: pb::PieceState {
+                stream_id: description.stream_id.clone(),
+                stream_name: spec.name,
+                ..state.exported.clone().unwrap_or_default()
+            },
+            epochs: description.epochs.clone(),
             timers: pb::PieceMessages {
                 has_ttls: spec.allow_ttl,
                 has_schedules: spec.allow_schedules,
@@ -94,12 +105,26 @@ impl Recovery {
     pub fn finish(&mut self, end: u64) -> Recovered {
         let is_complete = self.fill(end.max(self.floor), u64::MAX);
         if is_complete {
-            self.contents.push(Content::State(pb::PieceState {
-                floor: self.floor,
-                ..pb::PieceState::default()
-            }));
+            self.contents.push(Content::State(self.final_state()));
         }
         self.take(is_complete)
+    }
+
+    /// Returns the state that a backup would have if it had ended where the restored shard does.
+    fn final_state(&self) -> pb::PieceState {
+        let tail = self.retained.end;
+        let mut state = self.exported.clone();
+        if tail < state.gathered_at {
+            // These positions cover messages that were still local, so the sources must supply those again.
+            state.gathered.clear();
+        }
+        pb::PieceState {
+            floor: self.floor,
+            gathered_at: tail,
+            epoch_mark: (!self.epochs.is_empty()).then(|| epoch_mark_at(&self.epochs, tail)),
+            expired_marker: state.expired_marker.min(tail.saturating_sub(1)),
+            ..state
+        }
     }
 
     fn take(&mut self, is_complete: bool) -> Recovered {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::piece::{PieceError, Planner, Step, consumers_in};
@@ -24,7 +23,8 @@ use crate::control::view::StreamView;
 use crate::model::{Sequence, StreamId};
 use crate::raft::Positions;
 use crate::wire::jetstream;
-use crate::wire::{internal as pb, raised_limits, spec, v1};
+use crate::wire::options::CONSUMER;
+use crate::wire::{internal as pb, spec, v1};
 use crate::{Permission, RequestContext, ServiceError, Subjects, fencing_epoch};
 
 /// The `stream_id` of a request that only checks permissions.
@@ -103,27 +103,14 @@ fn require_consumers(
     specs.try_for_each(|spec| context.require_deliver_subject(namespace, spec, None))
 }
 
-/// Rejects data of a newer cluster that some nodes of this cluster may be unable to apply.
-fn check_level(step: &Step, level: u32) -> Result<(), ServiceError> {
-    let reject = |why: String| ServiceError::new(reason::BAD_BACKUP, why);
-    match step {
-        Step::Entry(entry) => {
-            let is_newer =
-                |one: &pb::MirroredBatch| raised_limits::needs_long_subjects(&one.batch, one.instructions.is_some());
-            if !Feature::RaisedLimits.is_active(level) && entry.batches.iter().any(is_newer) {
-                let why = "subjects of more than 255 bytes need cluster version 4; see `mainstem cluster upgrade`";
-                return Err(reject(why.to_owned()));
-            }
-            Ok(())
-        }
-        Step::Consumers(changes) => {
-            let parts = changes.checkpoints.iter();
-            let mut specs = parts.filter_map(|part| part.consumer.as_ref()?.spec.as_ref());
-            specs.try_for_each(|spec| {
-                raised_limits::check_consumer(spec, level).map_err(|e| reject(format!("consumer {:?}: {e}", spec.name)))
-            })
-        }
-    }
+/// Rejects consumers of a newer cluster that some nodes of this cluster may be unable to apply.
+fn check_level(changes: &pb::ConsumerChanges, level: u32) -> Result<(), ServiceError> {
+    let parts = changes.checkpoints.iter();
+    let mut specs = parts.filter_map(|part| part.consumer.as_ref()?.spec.as_ref());
+    specs.try_for_each(|wanted| {
+        spec::check_active(CONSUMER, wanted, level)
+            .map_err(|e| ServiceError::new(reason::BAD_BACKUP, format!("consumer {:?}: {e}", wanted.name)))
+    })
 }
 
 async fn dry_run(context: &RequestContext, request: v1::RestoreShardRequest) -> Result<(), ServiceError> {
@@ -204,16 +191,15 @@ impl BackupHandler {
         if wanted.limits.unwrap_or_default().discard() == v1::DiscardPolicy::Unspecified {
             wanted = spec::converted_queue(&wanted).unwrap_or(wanted);
         }
-        // Clients receive the default limit as an explicit value, which an older cluster could not mirror.
+        // Clients receive the default limit as an explicit value, but a stored spec leaves it unset.
         let default_ids_max = spec::ids_max(&v1::StreamSpec::default());
         wanted.duplicate_ids_max.take_if(|max| *max == default_ids_max);
-        let mut disabled_settings = disable_settings(&mut wanted.clone());
+        let (mut disabled_settings, sources) = (disable_settings(&mut wanted.clone()), wanted.sources.clone());
         if !request.keep_settings {
             disable_settings(&mut wanted);
         }
         let mut wanted = spec::normalise(&wanted).map_err(|e| ServiceError::new(reason::BAD_SPEC, e.to_string()))?;
         self.streams.require_create(context, &wanted)?;
-        self.require_version().await?;
         self.control.catch_up().await?;
         let namespace = namespace_or_default(&wanted.namespace).to_owned();
         let existing = self.broker.view().stream(&namespace, &wanted.name);
@@ -232,7 +218,7 @@ impl BackupHandler {
             }
             None => {
                 let (id, origin) = (new_stream_id(&request.restore_key), context.origin(String::new()));
-                let id = fencing_epoch::mark_restored(id, self.broker.view().feature_level());
+                let id = crate::wire::fencing::mark(id);
                 let _reservation = self.streams.reserve(context, &wanted).await?;
                 self.control.streams().choose_restored_replicas(&mut wanted);
                 let created = self.control.streams().create_restoring(wanted, id, origin).await;
@@ -242,11 +228,27 @@ impl BackupHandler {
             }
         };
         let stream = self.settled(&stream).await?;
+        if let Some(original) = &request.original {
+            self.streams
+                .restore_state(context, &stream, (original, &sources))
+                .await?;
+        }
+        let stream = self.settled(&stream).await?;
         let positions = self.positions(&stream).await?;
         let enabled = disable_settings(&mut stream.spec.clone());
         disabled_settings.retain(|path| !enabled.contains(path));
+        let mut described = self.streams.describe_all(&[&stream]).await.pop();
+        // The caller chooses the settings by the age of the messages, and the nodes' reports can be late.
+        for (shard, at) in described
+            .iter_mut()
+            .flat_map(|stream| &mut stream.shards)
+            .zip(&positions)
+        {
+            (shard.floor, shard.tail) = (at.floor.get(), at.tail.get());
+            (shard.messages, shard.first_time_us) = (at.messages, at.first_time.map(|time| time.get()));
+        }
         Ok(v1::BeginRestoreResponse {
-            stream: self.streams.describe_all(&[&stream]).await.pop(),
+            stream: described,
             tails: positions.iter().map(|at| at.tail.get()).collect(),
             disabled_settings,
             resumed: existing.is_some(),
@@ -329,8 +331,8 @@ impl BackupHandler {
         });
         let (steps, reached_until) = planned.await.map_err(|_| ServiceError::stopping())??;
         for step in &steps {
-            check_level(step, self.broker.view().feature_level())?;
             let Step::Consumers(changes) = step else { continue };
+            check_level(changes, self.broker.view().feature_level())?;
             require_consumers(context, &stream.spec.namespace, changes)?;
         }
         if let Some(after) = after.filter(|after| *after > tail) {

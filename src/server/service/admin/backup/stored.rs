@@ -8,7 +8,6 @@ use tokio::time::Instant;
 use super::import::ImportTarget;
 use super::recovery::{Recovered, Recovery};
 use super::{BackupHandler, bad_request};
-use crate::admin::tier::require_recovery;
 use crate::base::blocking::run_blocking;
 use crate::base::{boxed, reason};
 use crate::broker::error::ReadError;
@@ -39,7 +38,7 @@ impl BackupHandler {
         request: v1::RestoreStoredShardRequest,
     ) -> Result<v1::RestoreStoredShardResponse, ServiceError> {
         self.admission.ensure_accepting_changes(context, Permission::Admin)?;
-        require_recovery(&self.control).await?;
+        self.control.catch_up().await?;
         let started = Instant::now();
         let restore = v1::RestoreShardRequest {
             namespace: request.namespace,

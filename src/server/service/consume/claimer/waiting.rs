@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use mainstem_protocol::feature::Feature;
-
 use super::{ClaimError, Claimer, What, ack_wait};
 use crate::wire::internal as pb;
 use crate::wire::v1::{ConsumerSharing, ConsumerSpec};
@@ -26,12 +24,6 @@ pub(in crate::consume) fn claim_wait(spec: &ConsumerSpec) -> Option<Duration> {
 }
 
 impl Claimer {
-    /// Returns `true` if [`claim_until`](Self::claim_until) is supported.
-    pub fn can_withdraw(&self) -> bool {
-        self.request.is_some()
-            || (self.session != 0 && Feature::WaitingClaims.is_active(self.broker.view().feature_level()))
-    }
-
     /// Like [`claim`](Self::claim), but stops waiting when `interrupt` completes. The leader may have assigned messages
     /// by then, which the caller must send or give back.
     pub async fn claim_until(

@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
-use mainstem_protocol::feature::Feature;
-
 use super::{ClaimError, ConsumerResponse, POLL_TIMEOUT, Puller, ResolvedConsumer, What};
-use crate::base::reason;
 use crate::broker::Broker;
 use crate::model::micros;
 use crate::wire::{internal as pb, v1};
-use crate::{ConsumerHandler, DeliveryHandler, Permission, RequestContext, ServiceError};
+use crate::{ConsumerHandler, Permission, RequestContext, ServiceError};
 
 async fn request_pin(
     broker: &Broker,
@@ -31,17 +28,6 @@ async fn request_pin(
         return Err(resolved.claim_error(ClaimError::NoConsumer));
     };
     Ok(consumed)
-}
-
-impl DeliveryHandler {
-    /// Fails while a leader may be too old for priority groups.
-    pub fn require_priority_groups(&self) -> Result<(), ServiceError> {
-        if Feature::PriorityGroups.is_active(self.broker.view().feature_level()) {
-            return Ok(());
-        }
-        let message = "priority_groups needs cluster version 4; see `mainstem cluster upgrade`";
-        Err(ServiceError::new(reason::BAD_CONSUMER, message))
-    }
 }
 
 impl ConsumerHandler {

@@ -134,7 +134,7 @@ impl Session {
         let (mut has_none, mut isolate) = (false, false);
         loop {
             // A claim waits only after an empty one, which shows that the shard is idle.
-            let may_wait = has_none && shards == 1 && claimer.can_withdraw() && !claimer.last_response.has_ranks;
+            let may_wait = has_none && shards == 1 && !claimer.last_response.has_ranks;
             let wait = if may_wait { claim_wait(&self.spec) } else { None };
             if has_none {
                 claimer.drop_read_ahead();

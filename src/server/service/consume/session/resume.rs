@@ -34,7 +34,7 @@ pub(in crate::consume) struct Token {
     /// By shard index. Empty if the stream has never failed over.
     #[prost(message, repeated, tag = "3")]
     shards: Vec<ShardEpochs>,
-    /// The consumer's revision. This field and the next are 0 in the tokens of earlier releases.
+    /// The consumer's revision. This field and the next can be 0 in a token that a client has stored.
     #[prost(uint64, tag = "4")]
     pub revision: u64,
     /// A hash of the stream's ID. A restored stream has a new ID, but the same consumers.

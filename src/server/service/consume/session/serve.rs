@@ -24,8 +24,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Duration of one long poll for changes to the consumer.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum interval between polls for changes to the consumer. Prevents a busy loop after errors, and with leaders of
-/// older versions, which respond immediately.
+/// Minimum interval between polls for changes to the consumer. Prevents a busy loop after errors.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Session {

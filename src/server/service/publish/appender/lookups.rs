@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
+
 use super::Unit;
 use crate::ServiceError;
 use crate::base::reason;
@@ -26,7 +28,13 @@ pub(super) async fn resolve_last_id(
         .replicas()
         .ready(&broker.shard(stream, shard)?, Consistency::Linearizable)
         .await?;
-    let last = access.positions().tail.get().saturating_sub(1);
+    let tail = access.positions().tail;
+    let end = if Feature::GapConditions.is_active(broker.view().feature_level()) {
+        broker.mirroring().epochs_of(&access).await?.before_gaps(tail)
+    } else {
+        tail
+    };
+    let last = end.get().saturating_sub(1);
     let wanted = MessageSelector::Sequence(Sequence::new(last));
     let found = broker
         .point_reads()
@@ -41,7 +49,7 @@ pub(super) async fn resolve_last_id(
     unit.fails_by_id = !has_id || unit.expect.is_none();
     let expected = &mut unit.expect.get_or_insert_default().last_sequence;
     // The message is sent even if its condition cannot hold, because a retry must be acknowledged as a duplicate.
-    let holds = has_id && expected.is_none_or(|expected| expected == last);
+    let holds = has_id && expected.is_none_or(|expected| expected == last || expected == tail.get() - 1);
     *expected = Some(if holds { last } else { u64::MAX });
     Ok(())
 }

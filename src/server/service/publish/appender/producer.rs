@@ -4,14 +4,15 @@
 //! producer sequence, the shard stores none of the later batches, so they can be sent again in a new epoch.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
+use mainstem_protocol::wire::topics::is_retired;
 use tokio::sync::mpsc;
 
-use super::{Entry, INLINE_BYTES_MAX, Queue, Receipt, lookups};
+use super::{Appender, Entry, INLINE_BYTES_MAX, Queue, Receipt, lookups};
 use crate::base::{RetryClass, reason};
 use crate::broker::error::PublishError;
 use crate::broker::publish::ingest::{Item, Outcome, ReplyTo};
@@ -47,6 +48,7 @@ impl<R> Batch<R> {
 }
 
 pub(super) struct Producer<R> {
+    appender: Weak<Appender<R>>,
     handler: Arc<PublishHandler>,
     stream: Arc<StreamView>,
     shard: u32,
@@ -61,14 +63,15 @@ pub(super) struct Producer<R> {
 }
 
 impl<R: Receipt> Producer<R> {
-    pub fn new(handler: Arc<PublishHandler>, stream: Arc<StreamView>, shard: u32) -> Self {
+    pub fn new(appender: &Arc<Appender<R>>, stream: Arc<StreamView>, shard: u32) -> Self {
         let stamp = pb::ProducerStamp {
             producer_id: rand::random_range(1..=u64::MAX >> 1),
             epoch: 1,
             sequence: 0,
         };
         Self {
-            handler,
+            appender: Arc::downgrade(appender),
+            handler: appender.handler.clone(),
             stream,
             shard,
             stamp,
@@ -322,7 +325,7 @@ impl<R: Receipt> Producer<R> {
                 }
                 reason::MESSAGE_IDS_FULL | reason::QUOTA_EXCEEDED => return self.isolate(0, error),
                 reason::DISK_LOW => return self.fail(0, error),
-                _ if is_permanent => return self.fail(0, error),
+                _ if is_permanent || self.appender_if_retired(error).is_some() => return self.fail(0, error),
                 _ => {}
             }
             while self.batches.front().is_some_and(Batch::is_overdue) {
@@ -392,9 +395,24 @@ impl<R: Receipt> Producer<R> {
         }
     }
 
+    /// Returns the appender if a batch was not stored, and the stream has passed its subjects on.
+    fn appender_if_retired(&self, error: &ServiceError) -> Option<Arc<Appender<R>>> {
+        let stream = self.handler.broker.view().stream_by_id(self.stream.id)?;
+        if error.retry == RetryClass::MayHaveHappened || !is_retired(&stream.spec) {
+            return None;
+        }
+        self.appender.upgrade()
+    }
+
     fn fail(&mut self, index: usize, error: &ServiceError) {
         let entries = self.batches.remove(index).into_iter().flat_map(|batch| batch.entries);
+        let appender = self.appender_if_retired(error);
         for entry in entries {
+            let entry = match &appender {
+                Some(appender) => appender.pass_on(&self.stream, entry),
+                None => Some(entry),
+            };
+            let Some(entry) = entry else { continue };
             if error.reason == reason::STREAM_IS_MIRROR {
                 entry
                     .append

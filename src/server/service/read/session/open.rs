@@ -81,9 +81,8 @@ pub(super) async fn open(
     for (_, reader) in &mut readers {
         reader.check_tier().await.map_err(ServiceError::from)?;
     }
-    let level = handler.broker.view().feature_level();
     let indexed = readers.iter_mut().map(|(shard, reader)| (*shard, reader));
-    let reporting = crate::read::markers::report_missed_deletions(&stream, level, open.start.as_ref(), indexed);
+    let reporting = crate::read::markers::report_missed_deletions(&stream, open.start.as_ref(), indexed);
     reporting.await.map_err(ServiceError::from)?;
     let credit = open.credit.unwrap_or_default();
     let mut session = Session {

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use crate::background::StopSignal;
 use crate::datadir::identity::{FORMAT_FILE, IDENTITY_FILE, TextFault, parse_format, sync_dir, unseal};
+use crate::datadir::secrets::TOKEN_FILE;
 use crate::error::Area;
 use crate::log::wal_check::{HEADER, complete_len};
 use crate::metric_names;
@@ -26,11 +27,12 @@ const PARITY_DIR: &str = "parity";
 /// Stands for each byte of an unreadable page. It is not zero, because a page of zeros can be intact.
 const UNREADABLE: u8 = 0xA5;
 /// The small files that are replaced as a whole.
-const REPLACED: [&str; 6] = [
+const REPLACED: [&str; 7] = [
     "FORMAT",
     "IDENTITY",
     "cluster",
     "clock-past",
+    TOKEN_FILE,
     "log/CURRENT",
     "state/CURRENT",
 ];
@@ -143,6 +145,10 @@ impl Parity {
 
     /// Returns whether a replaced file passes its own check. Its parity cannot tell, because it may be outdated.
     fn is_valid(&self, name: &str) -> bool {
+        if name == TOKEN_FILE {
+            // The token has no checksum, but another random one differs in far more bytes.
+            return !matches!(self.differences(name), Some(1..=REPLACED_DAMAGE_MAX));
+        }
         let path = self.dir.join(name);
         fs::read_to_string(&path).is_ok_and(|text| {
             if name.ends_with("CURRENT") {

@@ -8,18 +8,18 @@
 
 use std::collections::VecDeque;
 
-use mainstem_protocol::feature::Feature;
 use prost::Message as _;
 
 use super::{BatchResponse, Digest, Producer, Producers};
 use crate::machine::LoadError;
+use crate::machine::migrate::FrozenRule;
 use crate::machine::outcome::PublishRejection;
 use crate::machine::port::ShardSink;
 use crate::model::{Sequence, ShardId, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
 
 /// The maximum number and size of embedded records. Every write of the shard's record repeats them. Both limits are
-/// part of [`Feature::EmbeddedProducers`], because the shard's digest depends on them.
+/// part of [`FrozenRule::EmbeddedProducers`], because the shard's digest depends on them.
 const EMBEDDED_MAX: usize = 4;
 const EMBEDDED_BYTES_MAX: usize = 128;
 
@@ -75,7 +75,7 @@ impl Producers {
             producer.dirty = false;
             let record = encode(id, producer, tail, term);
             self.embedded.retain(|(embedded, _)| *embedded != id);
-            if Feature::EmbeddedProducers.is_active(level) && record.len() <= EMBEDDED_BYTES_MAX {
+            if FrozenRule::EmbeddedProducers.is_active(level) && record.len() <= EMBEDDED_BYTES_MAX {
                 if self.embedded.len() >= EMBEDDED_MAX {
                     let (oldest, record) = self.embedded.remove(0);
                     sink.put_producer(shard, oldest, &record);

@@ -126,6 +126,7 @@ fn losses(old: &StreamSpec, new: &StreamSpec) -> Vec<String> {
     };
     let messages = of_edit(old, new).into_iter().map(|loss| match loss {
         Loss::OlderThan(age) => format!("messages older than {}", format::exact_duration(age)),
+        Loss::Scheduled => "scheduled messages that are due after that age".to_owned(),
         Loss::BeyondBytes(size) => format!("all but the newest {} of each shard", format::bytes(size)),
         Loss::BeyondMessages(count) => newest(count, "shard"),
         Loss::BeyondHistory(count) => newest(count.into(), "subject"),

@@ -10,20 +10,18 @@ impl Task {
         self.config.priority_policy == PriorityPolicy::PinnedClient
     }
 
-    pub(super) fn apply_priority_policy(&mut self, puller: &mut Puller) -> Result<(), ServiceError> {
+    pub(super) fn apply_priority_policy(&mut self, puller: &mut Puller) {
         if !self.is_pinning() {
             self.set_pin(0);
         }
         let Owner::Credential(_, rank) = self.key.owner else {
-            return Ok(());
+            return;
         };
         match self.config.priority_policy {
-            PriorityPolicy::None => return Ok(()),
             PriorityPolicy::Overflow => puller.set_rank(0, rank.min_pending, rank.min_ack_pending),
             PriorityPolicy::Prioritized => puller.set_rank(rank.priority, 0, 0),
-            PriorityPolicy::PinnedClient => {}
+            PriorityPolicy::None | PriorityPolicy::PinnedClient => {}
         }
-        self.nats.service.delivery.require_priority_groups()
     }
 
     /// Records the current pin, and ends the requests of the clients that had another one.

@@ -6,7 +6,9 @@ use crate::base::reason;
 use crate::machine::placement::NodeShape;
 use crate::model::batch::{BatchBuilder, BatchView, Codec};
 use crate::model::subject::texts_overlap;
-use crate::wire::{internal as pb, jetstream, raised_limits, v1};
+use crate::wire::options::CONSUMER;
+use crate::wire::spec::check_active;
+use crate::wire::{internal as pb, v1};
 use crate::{RequestContext, ServiceError};
 
 impl BackupHandler {
@@ -16,9 +18,7 @@ impl BackupHandler {
         let mut builder = BatchBuilder::new();
         push(&mut builder, stored)?;
         BatchView::parse(builder.build(Codec::None).unwrap_or_default()).map_err(|error| reject(error.to_string()))?;
-        let length = stored.message.as_ref().map_or(0, |message| message.subject.len());
-        raised_limits::check_length(length, self.broker.view().feature_level())
-            .map_err(|error| reject(error.to_string()))
+        Ok(())
     }
 
     /// Checks that the caller can create a stream with these consumers, or resume its import.
@@ -31,15 +31,12 @@ impl BackupHandler {
     ) -> Result<(), ServiceError> {
         self.admit_restore(context, &spec.namespace, &spec.name)?;
         self.streams.require_create(context, spec)?;
-        self.require_version().await?;
         self.control.catch_up().await?;
         let view = self.broker.view();
         let level = view.feature_level();
-        let supported = raised_limits::check_stream(spec, level).and_then(|()| jetstream::check_version(spec, level));
-        supported.map_err(|error| bad_request(error.to_string()))?;
         if let Imported::Consumers(consumers) = imported {
             for consumer in consumers {
-                raised_limits::check_consumer(&consumer.spec, level)
+                check_active(CONSUMER, &consumer.spec, level)
                     .map_err(|error| bad_request(format!("consumer {:?}: {error}", consumer.spec.name)))?;
             }
         }

@@ -1,0 +1,50 @@
+//! Gives a mirror the owners and the declaration of its origin, so that a promotion neither resumes a paused source nor hides
+//! a changed declaration.
+
+use crate::Gateway;
+use crate::control::view::StreamView;
+use crate::control::{AdminError, Origin};
+use crate::model::StreamId;
+use crate::wire::internal as pb;
+
+impl Gateway {
+    /// Returns the state that the mirrors of a stream take over.
+    pub(super) fn inheritance(&self, stream: &StreamView) -> pb::Inheritance {
+        pb::Inheritance {
+            owners: self.local.control.view().owners_for_mirrors(stream),
+            declared_settings: stream.declaration.clone().unwrap_or_default().options,
+        }
+    }
+
+    /// Stores the state that `cluster` has sent, if the stream is a mirror of that cluster.
+    pub(super) async fn inherit(
+        &self,
+        stream: StreamId,
+        cluster: &str,
+        theirs: Option<&pb::Inheritance>,
+    ) -> Result<(), AdminError> {
+        let view = self.local.control.view();
+        let mirror = view
+            .stream_by_id(stream)
+            .filter(|stream| view.inherits_state(stream, cluster));
+        let (Some(mirror), Some(theirs)) = (mirror, theirs) else {
+            return Ok(());
+        };
+        let declaration = pb::Declaration {
+            options: theirs.declared_settings.clone(),
+            ..pb::Declaration::default()
+        };
+        let is_changed = !declaration.options.is_empty() && mirror.declaration.as_ref() != Some(&declaration);
+        let owners = theirs.owners.as_ref();
+        let update = pb::UpdateStream {
+            owners: owners.and_then(|owners| view.inherited_owners(&mirror, cluster, owners)),
+            declaration: is_changed.then_some(declaration),
+            ..pb::UpdateStream::default()
+        };
+        if update == pb::UpdateStream::default() {
+            return Ok(());
+        }
+        let streams = self.local.control.streams();
+        streams.amend(&mirror, update, Origin::default()).await
+    }
+}
