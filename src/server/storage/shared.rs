@@ -28,6 +28,9 @@ const REPORTS_MAX: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Shared {
+    /// Set as soon as a fatal error occurs, so that no further write begins.
+    is_stopped: AtomicBool,
+    /// Set once the damage that caused the error is recorded, so that whoever sees the error can find its cause.
     poison: OnceLock<Poison>,
     poison_tx: watch::Sender<Option<Poison>>,
     damage: Mutex<Vec<DamageReport>>,
@@ -48,6 +51,7 @@ pub(super) struct Shared {
 impl Shared {
     pub fn new() -> Self {
         Shared {
+            is_stopped: AtomicBool::new(false),
             poison: OnceLock::new(),
             poison_tx: watch::Sender::new(None),
             damage: Mutex::new(Vec::new()),
@@ -63,19 +67,16 @@ impl Shared {
 
     /// Stops the store permanently. Only the first error is kept.
     pub fn poison(&self, what: &'static str, detail: impl std::fmt::Display) -> Poison {
-        let mut damage = None;
+        self.is_stopped.store(true, Ordering::SeqCst);
         let poison = self.poison.get_or_init(|| {
             let detail = detail.to_string();
             let poison = Poison { what, detail };
             if poison.fault() == Fault::Damage {
-                damage = Some(format!("{what} failed: {}", poison.detail));
+                let area = if what.contains("log") { Area::Log } else { Area::State };
+                self.record_damage(area, format!("{what} failed: {}", poison.detail));
             }
             poison
         });
-        if let Some(damage) = damage {
-            let area = if what.contains("log") { Area::Log } else { Area::State };
-            self.record_damage(area, damage);
-        }
         let first = self.poison_tx.send_if_modified(|p| {
             let first = p.is_none();
             if first {
@@ -91,10 +92,10 @@ impl Shared {
     }
 
     pub fn check(&self) -> Result<(), StorageError> {
-        match self.poison.get() {
-            None => Ok(()),
-            Some(poison) => Err(StorageError::Poisoned(poison.clone())),
+        if self.is_stopped.load(Ordering::SeqCst) {
+            return Err(StorageError::Poisoned(self.poison.wait().clone()));
         }
+        Ok(())
     }
 
     pub fn poisoned(&self) -> watch::Receiver<Option<Poison>> {
@@ -170,5 +171,33 @@ pub(super) fn read_error(area: Area, what: &'static str, error: &rocksdb::Error)
             detail,
         },
         Fault::System => StorageError::Engine { what, detail },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+    use std::time::Duration;
+
+    use super::*;
+
+    /// A node that fails to start chooses its exit code, and whether to restart, from the recorded damage.
+    #[test]
+    fn damage_is_recorded_before_its_error_is_visible() {
+        let shared = Shared::new();
+        thread::scope(|scope| {
+            // Holding the lock delays the recording.
+            let delay = shared.last_damage.lock();
+            scope.spawn(|| shared.poison("writing the log", "Corruption: block checksum mismatch"));
+            let observer = scope.spawn(|| {
+                while shared.check().is_ok() {
+                    thread::yield_now();
+                }
+                shared.first_damage()
+            });
+            thread::sleep(Duration::from_millis(100));
+            drop(delay);
+            assert!(observer.join().unwrap().is_some());
+        });
     }
 }
