@@ -9,6 +9,7 @@ mod newest;
 mod progress;
 mod purge;
 mod recreate;
+pub(crate) mod remainders;
 mod removal;
 mod report;
 mod roles;
@@ -314,6 +315,12 @@ impl StreamArgs {
                     .await?;
                 let edit = args.change()?;
                 let losses = Losses::review(&client, &edit.spec, &edit.paths, edit.yes).await?;
+                if !edit.yes
+                    && let Some(omitted) = remainders::omitted(&client, &edit.spec, &edit.paths).await?
+                {
+                    let name = &edit.spec.name;
+                    confirm(false, &format!("Stream {name} will not receive {omitted}. Continue?"))?;
+                }
                 let denial = edit.new_denial(&client).await?;
                 if let Some((_, denial)) = &denial {
                     confirm(false, &format!("{denial}. This cannot be undone. Continue?"))?;

@@ -83,6 +83,10 @@ pub mod copying {
     pub use crate::mirror::comparison::first_missing;
     pub use crate::mirror::entries::{Entries, trim_of};
     pub use crate::mirror::reuse::reused_frame;
+    pub use crate::source::distributor::Distributor;
+    pub use crate::source::origin::{CopiedBelow, last_origins};
+    pub use crate::source::position_key;
+    pub use crate::source::selection::Selection;
     pub use crate::standby::confirmed_by;
     pub use crate::standby::interest::{MissingInterest, surviving_consumers};
     pub use crate::standby::settings::settings_report;

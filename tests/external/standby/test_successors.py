@@ -86,6 +86,7 @@ def test_an_interrupted_switch_delays_publishes_until_it_is_repeated(deployment)
     assert "did_not_happen" in body
     assert "repeat `mainstem stream successor`" in body
     eventually(lambda: problems(eu, "archive") == ["the source is an unfinished successor"])
+    assert "repeat `mainstem stream successor events next`" in eu.run("cluster health", succeeds=False)
 
     eu.run("stream successor events next")
     publish(eu, ["1"])
@@ -118,6 +119,45 @@ def test_copies_report_the_successor_and_continue_in_it(deployment):
     us.run("stream edit lagging --source eu:next")
     for region, name in [(eu, "near"), (eu, "fresh"), (us, "far"), (us, "lagging")]:
         eventually(lambda region=region, name=name: stored(region, name) == numbers(0, 30))
+
+
+def test_a_copy_can_skip_a_successor(deployment):
+    eu = deployment.add("eu")
+    eu.run("stream create events")
+    eu.run("stream create archive --source events")
+    publish(eu, numbers(0, 3))
+    eu.run("stream successor events second --shards 2")
+    publish(eu, numbers(3, 6))
+    eu.run("stream successor second third --shards 3")
+    publish(eu, numbers(6, 9))
+    eu.run("stream edit archive --source third")
+    eventually(lambda: stored(eu, "archive") == numbers(0, 9))
+
+
+def test_removing_a_source_whose_backlog_is_not_in_its_successor_needs_confirmation(deployment):
+    eu = deployment.add("eu")
+    eu.run("stream create events --retention interest")
+    eu.run("stream create archive --source events --max-messages 1 --discard new")
+    publish(eu, ["0"])
+    eventually(lambda: eu.payloads("archive") == ["0"])
+    publish(eu, ["1"])
+    eu.run("stream successor events next")
+    publish(eu, ["2"])
+    assert "uncopied backlog" in eu.run("stream edit archive --source next --max-messages none", succeeds=False)
+    eu.run("stream edit archive --source events --source next --max-messages none")
+    eventually(lambda: stored(eu, "archive") == numbers(0, 3))
+    eventually(lambda: any("has a successor" in problem for problem in problems(eu, "archive")))
+    eu.run("stream edit archive --source next")
+
+
+def test_removing_a_source_that_can_still_deliver_schedules_needs_confirmation(deployment):
+    eu = deployment.add("eu")
+    eu.run("stream create events --allow-schedules")
+    eu.run("stream create archive --source events")
+    eu.run("stream successor events next")
+    eventually(lambda: "until its scheduled messages" in problems(eu, "archive")[0])
+    assert "scheduled messages" in eu.run("stream edit archive --source next", succeeds=False)
+    eu.run("stream edit archive --source next --yes")
 
 
 def test_the_successor_of_a_queue_keeps_its_messages_for_the_copies(deployment):

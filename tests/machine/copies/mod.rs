@@ -2,7 +2,8 @@
 //! mirrored durability, that state includes everything acknowledged.
 //!
 //! A history has three regions with two shards each. It uses the real state machines, and the server's rules for frames,
-//! entries, confirmations, rejoins and backups. The schedule stands in for the network, the timers and the catalog.
+//! entries, confirmations, rejoins, backups, sources and successors. The schedule stands in for the network, the timers and
+//! the catalog.
 //!
 //! `MACHINE_CASES` sets the number of histories of each kind, and `SEED` selects and traces one.
 
@@ -26,6 +27,7 @@ mod model;
 mod schedules;
 mod sets;
 mod shard;
+mod sources;
 pub mod tier;
 mod unversioned_consumers;
 mod workload;

@@ -56,7 +56,7 @@ pub struct Model {
     /// The start of each creation and reset, by `start_key`. Only the first shard's records have it.
     starts: BTreeMap<(u64, u64), u64>,
     /// The messages that a former writer had deleted. A third region can have a checkpoint that has passed them.
-    deleted_earlier: BTreeSet<u64>,
+    pub deleted_earlier: BTreeSet<u64>,
     /// Set once the stream has had an age limit. A mirror may delete the messages up to this time without their replacements.
     pub expired_until_us: Option<u64>,
 }

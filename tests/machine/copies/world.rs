@@ -10,7 +10,7 @@ use mainstem::gateway::copying::{
     MissingInterest, confirmed_by, first_missing, reused_frame, settings_report, surviving_consumers, trim_of,
 };
 use mainstem::machine::FEATURE_LEVEL;
-use mainstem::model::Sequence;
+use mainstem::model::{Sequence, StreamId};
 use mainstem_core::wire::internal::v1 as pb;
 use mainstem_core::wire::spec::shard_config;
 use mainstem_core::wire::v1::StreamSpec;
@@ -20,6 +20,7 @@ use super::backup::Backup;
 use super::checks::check_values;
 use super::link::{Applied, Link, SharedCopy, Source};
 use super::model::Model;
+use super::sources::Destination;
 use super::workload::Kind;
 use crate::support::copies::Copy;
 
@@ -33,8 +34,12 @@ const STEPS_PER_BACKUP: usize = 15;
 const SKIPPED_MIN: u64 = 200;
 
 pub fn view_of(spec: StreamSpec) -> Arc<StreamView> {
+    view_with_id(spec, StreamId::new(u128::from_be_bytes([1; 16])))
+}
+
+pub fn view_with_id(spec: StreamSpec, id: StreamId) -> Arc<StreamView> {
     let record = pb::StreamRecord {
-        stream_id: "01".repeat(16),
+        stream_id: id.to_string(),
         map: Some((&mainstem::model::partition::ShardMap::even(1).unwrap()).into()),
         spec: Some(spec),
         ..Default::default()
@@ -143,6 +148,8 @@ pub struct World {
     /// The sequences below which the current standby has confirmed the messages.
     confirmed: [u64; SHARDS],
     interest: [MissingInterest; SHARDS],
+    /// A stream that has the writer's last shard as a source. Counters and schedules repeat payloads, so they have none.
+    archive: Option<Destination>,
 }
 
 impl World {
@@ -159,6 +166,7 @@ impl World {
             has_rare_events: seed.is_multiple_of(2),
             confirmed: [0; SHARDS],
             interest: Default::default(),
+            archive: (!matches!(kind, Kind::Counters | Kind::Timed)).then(Destination::archive),
         }
     }
 
@@ -205,8 +213,22 @@ impl World {
             if step.is_multiple_of(STEPS_PER_BACKUP) {
                 self.check_backup(WRITER, 1);
                 self.check_backup(STANDBY, 1);
+                self.check_archive();
             }
         }
+    }
+
+    /// Lets the archive read a few batches, so that it is behind the standby in some histories, and ahead in others.
+    fn check_archive(&mut self) {
+        let Some(archive) = &mut self.archive else { return };
+        let writer = &self.regions[WRITER];
+        let shard = writer.shards[1].borrow();
+        archive.read(writer.stream.id, &shard, (self.time_us / 250_000 % 12) as usize);
+        // A failover can bring back a message that the archive has passed as deleted.
+        let mut required = shard.contents();
+        required.retain(|sequence, _| !self.models[1].deleted_earlier.contains(sequence));
+        archive.check_successors(writer.stream.id, &shard, &required);
+        archive.check_restore(&writer.stream, &shard, &writer.backups[1], &required);
     }
 
     fn step(&mut self) {

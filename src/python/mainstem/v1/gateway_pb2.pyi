@@ -317,7 +317,7 @@ class MirrorConsumers(_message.Message):
     def __init__(self, followed: _Optional[int] = ..., behind_us: _Optional[int] = ..., conflicts: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class GatheredSource(_message.Message):
-    __slots__ = ("namespace", "name", "source", "missing", "problem", "skipped", "processed_below", "has_gap")
+    __slots__ = ("namespace", "name", "source", "missing", "problem", "skipped", "processed_below", "has_gap", "has_remainder")
     class ProcessedBelowEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -333,6 +333,7 @@ class GatheredSource(_message.Message):
     SKIPPED_FIELD_NUMBER: _ClassVar[int]
     PROCESSED_BELOW_FIELD_NUMBER: _ClassVar[int]
     HAS_GAP_FIELD_NUMBER: _ClassVar[int]
+    HAS_REMAINDER_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     name: str
     source: _types_pb2.StreamSource
@@ -341,7 +342,8 @@ class GatheredSource(_message.Message):
     skipped: int
     processed_below: _containers.ScalarMap[int, int]
     has_gap: bool
-    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., source: _Optional[_Union[_types_pb2.StreamSource, _Mapping]] = ..., missing: _Optional[int] = ..., problem: _Optional[str] = ..., skipped: _Optional[int] = ..., processed_below: _Optional[_Mapping[int, int]] = ..., has_gap: bool = ...) -> None: ...
+    has_remainder: bool
+    def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., source: _Optional[_Union[_types_pb2.StreamSource, _Mapping]] = ..., missing: _Optional[int] = ..., problem: _Optional[str] = ..., skipped: _Optional[int] = ..., processed_below: _Optional[_Mapping[int, int]] = ..., has_gap: bool = ..., has_remainder: bool = ...) -> None: ...
 
 class RefusedCaller(_message.Message):
     __slots__ = ("cluster", "reason", "time_us", "node")

@@ -4,7 +4,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use mainstem_protocol::wire::successor::predecessor_id;
+use mainstem_protocol::wire::topics::is_retired;
+
 use super::NodeReports;
+use crate::model::StreamId;
 use crate::view::{StreamView, View};
 use crate::wire::internal::{CopyRole, PolicyFailure, PolicyFailureCause};
 use crate::wire::v1;
@@ -173,8 +177,23 @@ fn of_streams(view: &View, gathered: &NodeReports, streams: &[Arc<StreamView>]) 
             let text = format!("stream {name} does not republish its messages: {paused}");
             findings.push(Cause::Other.finding("", text, format!("`mainstem stream info {name}` shows the owner")));
         }
+        findings.extend(of_switch(view, stream));
     }
     findings
+}
+
+/// Reports an unfinished successor whose predecessor has given up its subjects. Neither accepts publishes.
+fn of_switch(view: &View, successor: &StreamView) -> Option<Finding> {
+    let predecessor = view.stream_by_id(StreamId::parse(predecessor_id(&successor.spec)?)?)?;
+    if successor.written_elsewhere().is_some() || !is_retired(&predecessor.spec) {
+        return None;
+    }
+    let (old, new) = (&predecessor.spec.name, &successor.spec.name);
+    Some(Cause::Other.finding(
+        "",
+        format!("publishes to the subjects of stream {old} wait until its successor {new} is complete"),
+        format!("unless the command is still running, repeat `mainstem stream successor {old} {new}` with its flags"),
+    ))
 }
 
 fn of_failure(own: &str, failure: &PolicyFailure) -> Finding {

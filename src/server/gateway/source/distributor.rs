@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::predecessor::{ORIGIN_HEADER, Origin};
+use super::origin::{self, CopiedBelow, ORIGIN_HEADER};
 use super::selection::Selection;
 use crate::broker::message_bytes_max;
 use crate::control::view::StreamView;
@@ -25,7 +25,7 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// A batch of source messages for one destination shard.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct SourceBatch {
+pub struct SourceBatch {
     pub shard: usize,
     /// The encoded batch, which is empty if no source message in `from..upto` belongs to this shard.
     pub batch: Bytes,
@@ -40,13 +40,13 @@ pub(crate) struct SourceBatch {
 
 /// A source message that the destination stream cannot store.
 #[derive(Debug)]
-pub(crate) struct Skipped {
+pub struct Skipped {
     pub sequence: u64,
     pub why: SkipReason,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SkipReason {
+pub enum SkipReason {
     #[error("the message has {size} bytes, and the limit is {max}")]
     TooLarge { size: u64, max: u64 },
     #[error(transparent)]
@@ -60,7 +60,7 @@ pub(crate) enum SkipReason {
 }
 
 /// Distributes the messages of one source shard across the destination stream's shards.
-pub(crate) struct Distributor<'a> {
+pub struct Distributor<'a> {
     stream: &'a StreamView,
     /// Id of the source stream.
     source: String,
@@ -77,7 +77,7 @@ pub(crate) struct Distributor<'a> {
 }
 
 impl<'a> Distributor<'a> {
-    pub(crate) fn new(stream: &'a StreamView, source: String, selection: &'a Selection<'a>, next: &'a [u64]) -> Self {
+    pub fn new(stream: &'a StreamView, source: String, selection: &'a Selection<'a>, next: &'a [u64]) -> Self {
         Self {
             stream,
             source,
@@ -94,9 +94,9 @@ impl<'a> Distributor<'a> {
     }
 
     /// Routes the messages of a source batch. Skips messages below `floor`, the source shard's first retained sequence.
-    /// `copied_below` has the position of each destination shard in the stream from which the batch was copied, if any.
+    /// Also skips the copies in a successor that `copied` covers.
     /// Fails if the batch cannot be decoded.
-    pub(crate) fn add(&mut self, batch: &MirroredBatch, floor: u64, copied_below: &[u64]) -> Result<(), BatchError> {
+    pub fn add(&mut self, batch: &MirroredBatch, floor: u64, copied: &CopiedBelow) -> Result<(), BatchError> {
         if batch.append_time_us < self.selection.start_time_us {
             return Ok(());
         }
@@ -104,6 +104,7 @@ impl<'a> Distributor<'a> {
         let view = BatchView::trusted(batch.batch.clone())?;
         let mut rejected = batch.rejected.iter().copied().peekable();
         let mut next = batch.base;
+        let copied = origin::is_copied(batch).then_some(copied);
         for record in view.records() {
             let record = record?;
             if rejected.next_if_eq(&record.position).is_some() {
@@ -115,19 +116,20 @@ impl<'a> Distributor<'a> {
             if is_deleted || sequence < floor {
                 continue;
             }
-            if let Err(why) = self.route(sequence, batch.append_time_us, &record, copied_below) {
+            if let Err(why) = self.route(sequence, batch.append_time_us, &record, copied) {
                 self.skipped.push(Skipped { sequence, why });
             }
         }
         Ok(())
     }
 
+    /// `copied` is set if the message is a copy itself.
     fn route(
         &mut self,
         sequence: u64,
         time_us: u64,
         record: &RecordView<'_>,
-        copied_below: &[u64],
+        copied: Option<&CopiedBelow>,
     ) -> Result<(), SkipReason> {
         if waits(record.headers) {
             // Skip a pending scheduled message. It is copied later, when the source delivers it.
@@ -154,20 +156,15 @@ impl<'a> Distributor<'a> {
         if self.next.get(shard).is_none_or(|next| sequence < *next) {
             return Ok(());
         }
-        if let Some(below) = copied_below.get(shard)
-            && Origin::of(record).is_some_and(|origin| origin.sequence < *below)
-        {
-            return Ok(());
+        if let Some(copied) = copied.filter(|copied| !copied.is_empty()) {
+            let below = |origin| copied.get(&origin).and_then(|positions| positions.get(shard));
+            if origin::origins(record).any(|(origin, at)| below(origin).is_some_and(|below| at < *below)) {
+                return Ok(());
+            }
         }
         let via = format!("{before} {}", self.source);
-        let origin = self.selection.predecessor.map(|(shard, epoch_mark)| {
-            Origin {
-                shard,
-                epoch_mark,
-                sequence,
-            }
-            .to_string()
-        });
+        let predecessor = self.selection.predecessor;
+        let origin = predecessor.map(|read| origin::header(copied.and(Some(record)), read, sequence));
         let provenance;
         let is_mirror = self.selection.is_mirror;
         let mut headers: Vec<_> = record.headers.into_iter().collect();
@@ -242,7 +239,7 @@ impl<'a> Distributor<'a> {
     /// A destination shard without new messages gets an empty batch if its stored position in the source lags by more
     /// than `idle_max` messages. The empty batch only advances that position, which matters only when a new leader
     /// resumes reading the source.
-    pub(crate) fn finish(mut self, upto: u64, idle_max: u64) -> (Vec<SourceBatch>, Vec<Skipped>) {
+    pub fn finish(mut self, upto: u64, idle_max: u64) -> (Vec<SourceBatch>, Vec<Skipped>) {
         for shard in 0..self.batches.len() {
             let (builder, from, _) = &self.batches[shard];
             if upto > *from && (!builder.is_empty() || upto - from > idle_max) {

@@ -32,6 +32,11 @@ pub(crate) enum SourceError {
     Unfinished,
     #[error("the source has a successor, which receives its new messages; make the successor the source instead")]
     Retired,
+    #[error(
+        "the source has a successor, which receives its new messages; add the successor as a source, and keep this one \
+         until its scheduled messages have been delivered"
+    )]
+    RetiredWithSchedules,
     #[error("waiting until the source's predecessor, which is also a source, has been copied")]
     AwaitsPredecessor,
     #[error("the stream has changed")]

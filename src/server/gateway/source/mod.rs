@@ -7,11 +7,12 @@
 pub(super) mod distributor;
 mod error;
 mod feed;
+pub(super) mod origin;
 mod pace;
 mod predecessor;
 mod release;
 mod restored;
-mod selection;
+pub(super) mod selection;
 mod start;
 mod store;
 
@@ -32,7 +33,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 use self::error::SourceError;
 use self::feed::Feed;
 use self::pace::Pace;
-use self::predecessor::PredecessorPositions;
+use self::predecessor::Inherited;
 use self::release::Copied;
 use self::selection::Selection;
 pub(crate) use self::store::advance_hold;
@@ -522,7 +523,8 @@ impl Sources {
         let own_tail = accesses.first().map_or(0, |access| access.positions().tail.get());
         let mut feed = self.open_source(task, id, shard, at).await?;
         let (is_held, mut stored_at) = (self.is_held(task), Instant::now());
-        let (mut postponed, mut inherited) = (None, PredecessorPositions::new());
+        let mut postponed = None;
+        let mut inherited = Inherited::default();
         loop {
             let mut part = match postponed.take() {
                 Some(part) => part,
@@ -550,12 +552,10 @@ impl Sources {
             }
             let mut distributor = Distributor::new(stream, id.to_owned(), &selection, &next);
             for batch in part.batches.iter().take_while(is_of_epoch) {
-                let copied_below = if selection.is_mirror {
-                    &[]
-                } else {
-                    self.copied_below(task, accesses, batch, &mut inherited).await?
-                };
-                distributor.add(batch, part.floor, copied_below)?;
+                if !selection.is_mirror {
+                    self.probe_origins(task, accesses, batch, &mut inherited).await?;
+                }
+                distributor.add(batch, part.floor, &inherited.copied)?;
                 at = at.max(batch.base + u64::from(batch.record_count) - batch.rejected.len() as u64);
             }
             // A batch beyond the epoch's end also shows that the epoch is over, because the epoch's last messages may
@@ -597,16 +597,20 @@ impl Sources {
             // The backlog is unknown after an error.
             let missing =
                 (!progress.missing.is_empty() && progress.problem.is_empty()).then(|| progress.missing.values().sum());
+            let has_backlog = deletes_on_ack(&progress.source_spec) && missing != Some(0);
+            let has_remainder = is_retired && (has_backlog || progress.source_spec.allow_schedules);
+            let problem = match missing {
+                Some(0) if has_remainder => SourceError::RetiredWithSchedules.to_string(),
+                Some(0) if is_retired => SourceError::Retired.to_string(),
+                Some(_) | None => progress.problem.clone(),
+            };
             v1::GatheredSource {
                 namespace: task.stream.spec.namespace.clone(),
                 name: task.stream.spec.name.clone(),
                 source: Some(task.source.clone()),
                 missing,
-                problem: if is_retired && missing == Some(0) {
-                    SourceError::Retired.to_string()
-                } else {
-                    progress.problem.clone()
-                },
+                problem,
+                has_remainder,
                 skipped: progress.skipped,
                 has_gap: progress.last_gap.is_some_and(|at| at.elapsed() < GAP_ALARM_TIME),
                 processed_below: progress.processed_below.clone(),
@@ -618,7 +622,7 @@ impl Sources {
 
 /// Returns the key under which a destination shard stores how far it has copied one writer epoch of a source shard. A
 /// different filter or subject transform has a different key.
-fn position_key(id: &str, shard: u32, source: &v1::StreamSource, epoch: u64) -> u64 {
+pub fn position_key(id: &str, shard: u32, source: &v1::StreamSource, epoch: u64) -> u64 {
     let mut hash = Xxh3::new();
     hash.update(id.as_bytes());
     hash.update(&shard.to_le_bytes());

@@ -1,104 +1,55 @@
-//! Skips the copies in a successor that the destination has already copied from the successor's predecessor.
+//! Skips the copies in a successor that the destination has already copied from one of the successor's predecessors.
 //!
-//! Each such copy names its position in the predecessor. The destination's shards keep their positions in a source that
-//! was removed, so this also works after the predecessor is gone.
+//! Each such copy names its [origins](super::origin). The destination's shards keep their positions in a source that was
+//! removed, so this also works after the predecessor is gone.
 
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
-use std::fmt;
+use std::collections::BTreeSet;
 
 use mainstem_protocol::wire::topics::retired_subject;
 
 use super::error::SourceError;
+use super::origin::{CopiedBelow, Origin, last_origins};
 use super::store::probe_positions;
 use super::{SourceTask, Sources, position_key};
 use crate::broker::ShardAccess;
-use crate::model::batch::RecordView;
-use crate::model::instruction::VIA;
-use crate::model::{BatchView, OF_SOURCE};
 use crate::wire::internal as pb;
 
-/// The header with the [`Origin`] of a copy in a successor. Copying the message again replaces or removes it.
-pub(super) const ORIGIN_HEADER: &str = "mainstem-origin";
-
-/// The position of a message in the stream that the header [`VIA`] names last.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Origin {
-    pub shard: u32,
-    pub epoch_mark: u64,
-    pub sequence: u64,
-}
-
-impl Origin {
-    pub(super) fn of(record: &RecordView<'_>) -> Option<Self> {
-        let mut fields = str::from_utf8(record.headers.get(ORIGIN_HEADER)?).ok()?.split(' ');
-        Some(Self {
-            shard: fields.next()?.parse().ok()?,
-            epoch_mark: fields.next()?.parse().ok()?,
-            sequence: fields.next()?.parse().ok()?,
-        })
-    }
-}
-
-impl fmt::Display for Origin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {}", self.shard, self.epoch_mark, self.sequence)
-    }
-}
-
-/// The destination's progress in one epoch of a predecessor's shard.
+/// The destination's progress in the predecessors of a source.
+#[derive(Default)]
 pub(super) struct Inherited {
-    key: u64,
-    /// The position of each destination shard.
-    positions: Vec<u64>,
-    /// Another source of the destination is still copying the predecessor.
-    has_sibling: bool,
+    pub copied: CopiedBelow,
+    /// The origins that another source of the destination is still copying.
+    with_sibling: BTreeSet<Origin>,
 }
-
-/// The inherited positions, by the successor's position key for the epoch.
-pub(super) type PredecessorPositions = HashMap<u64, Inherited>;
 
 impl Sources {
-    /// Returns the sequence in the predecessor below which each destination shard has the messages of `batch`.
-    pub(super) async fn copied_below<'a>(
+    /// Adds the destination's positions in the origins of `batch` to `inherited`.
+    pub(super) async fn probe_origins(
         &self,
         task: &SourceTask,
         accesses: &[ShardAccess],
         batch: &pb::MirroredBatch,
-        known: &'a mut PredecessorPositions,
-    ) -> Result<&'a [u64], SourceError> {
-        // An application may publish a message again with the headers of a copy.
-        let Some(stamp) = batch.producer.filter(|stamp| stamp.epoch == OF_SOURCE) else {
-            return Ok(&[]);
-        };
-        let probe = |key| probe_positions(&self.local.broker, &task.stream, accesses, key, None);
-        let inherited = match known.entry(stamp.producer_id) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(unknown) => {
-                let Some((id, origin)) = last_origin(batch)? else {
-                    return Ok(&[]);
-                };
-                let key = position_key(&id, origin.shard, &task.source, origin.epoch_mark);
-                unknown.insert(Inherited {
-                    key,
-                    positions: probe(key).await?,
-                    has_sibling: self.has_sibling(task, &id).await,
-                })
+        inherited: &mut Inherited,
+    ) -> Result<(), SourceError> {
+        for (origin, last) in last_origins(batch)? {
+            let id = origin.stream.to_string();
+            if !inherited.copied.contains_key(&origin) && self.has_sibling(task, &id).await {
+                inherited.with_sibling.insert(origin);
             }
-        };
-        // The sibling may be removed before it has copied these messages, so none is skipped on its promise.
-        if inherited.has_sibling
-            && let Some((_, last)) = last_origin(batch)?
-        {
-            let is_copied = |positions: &[u64]| positions.iter().all(|next| *next > last.sequence);
-            if !is_copied(&inherited.positions) {
-                inherited.positions = probe(inherited.key).await?;
+            // The sibling may be removed before it has copied these messages, so none is skipped on its promise.
+            let has_sibling = inherited.with_sibling.contains(&origin);
+            let suffices = |positions: &Vec<u64>| !has_sibling || positions.iter().all(|next| *next > last);
+            if inherited.copied.get(&origin).is_some_and(suffices) {
+                continue;
             }
-            if !is_copied(&inherited.positions) {
+            let key = position_key(&id, origin.shard, &task.source, origin.epoch_mark);
+            let positions = probe_positions(&self.local.broker, &task.stream, accesses, key, None).await?;
+            if !suffices(&positions) {
                 return Err(SourceError::AwaitsPredecessor);
             }
+            inherited.copied.insert(origin, positions);
         }
-        Ok(&inherited.positions)
+        Ok(())
     }
 
     /// Returns whether another source of the destination copies the same messages from the stream `id`.
@@ -133,14 +84,4 @@ impl Sources {
             None => task.progress.lock().source_spec.subjects == retired,
         }
     }
-}
-
-/// Returns the predecessor's ID and the origin of the last message, if the batch has copies in a successor.
-fn last_origin(batch: &pb::MirroredBatch) -> Result<Option<(String, Origin)>, SourceError> {
-    let view = BatchView::trusted(batch.batch.clone())?;
-    let last = view.records().last().transpose()?;
-    Ok(last.and_then(|record| {
-        let via = str::from_utf8(record.headers.get(VIA)?).ok()?;
-        Some((via.rsplit(' ').next()?.to_owned(), Origin::of(&record)?))
-    }))
 }

@@ -8,7 +8,7 @@ use crate::wire::jetstream;
 use crate::wire::kafka::{key_prefix, keyed_subject};
 use crate::wire::v1;
 
-pub(crate) struct Selection<'a> {
+pub struct Selection<'a> {
     source: &'a v1::StreamSource,
     /// The first matching transform applies. Only a mirror has several, because it must copy in the source's order.
     transforms: Vec<Transform>,
@@ -22,7 +22,7 @@ pub(crate) struct Selection<'a> {
 }
 
 impl<'a> Selection<'a> {
-    pub(super) fn new(
+    pub fn new(
         spec: &v1::StreamSpec,
         source: &'a v1::StreamSource,
         start_sequence: u64,
