@@ -291,7 +291,7 @@ impl Sweep<'_> {
         let has_substitutes = substitutes.iter().any(|name| !needed.contains(&name.to_string()));
         needed.extend(substitutes.iter().map(ToString::to_string));
         let is_unused = |name: &SegmentName| !needed.contains(&name.to_string()) && !is_adoptable(name);
-        let deleted_bytes = self.remove_unused(shard, &listing, is_unused).await?;
+        let deleted_bytes = self.remove_unused(shard, &listing, &objects, is_unused).await?;
         handle.set_stored_bytes(handle.stored_bytes().saturating_sub(deleted_bytes));
         // Another copy of the cluster has written it. Each fence advances the generation by one.
         let is_ahead =
@@ -384,16 +384,17 @@ impl Sweep<'_> {
                 .delete_all(&[state_key(shard), description_key(shard)])
                 .await?;
         } else {
-            self.remove_unused(shard, &listing, |_| true).await?;
+            self.remove_unused(shard, &listing, &[], |_| true).await?;
         }
         Ok(listing.is_empty())
     }
 
-    /// Marks or deletes the unused segments. Returns the size of the deleted ones.
+    /// Marks or deletes the unused segments, none of which may be `outlined`. Returns the size of the deleted ones.
     async fn remove_unused(
         &self,
         shard: ShardId,
         listing: &Listing,
+        outlined: &[Object],
         is_unused: impl Fn(&SegmentName) -> bool,
     ) -> Result<u64, TierError> {
         let is_urgent = |name: &SegmentName| matches!(self.scope, Scope::Erase { .. }) && is_unused(name);
@@ -415,6 +416,13 @@ impl Sweep<'_> {
         }
         // The remaining marks have no object, or are from before a rescue that made their objects needed again.
         garbage.extend(marks.keys().map(|name| mark_of(name)));
+        let outlined = BTreeSet::from_iter(
+            outlined
+                .iter()
+                .map(|object| object_key(shard, &object.name.to_string())),
+        );
+        let needed = garbage.iter().find(|key| outlined.contains(*key));
+        assert_eq!(needed, None, "the sweep would delete an object that has an outline");
         for keys in new_marks.chunks(CONCURRENT_REQUESTS_MAX) {
             let writes = keys.iter().map(|key| self.store.write(key, Bytes::new()));
             try_join_all(Vec::from_iter(writes)).await?;
