@@ -212,6 +212,8 @@ pub(super) fn tune(server: Server, limits: &LimitsSection) -> Server {
         .initial_connection_window_size(window(limits.connection_window.0.max(CONNECTION_WINDOW_MIN)))
         .max_frame_size(Some(FRAME_BYTES_MAX))
         .max_concurrent_streams(Some(limits.connection_requests_max))
+        // Above this number of calls that were cancelled before they were accepted, h2 closes the connection.
+        .http2_max_pending_accept_reset_streams(Some(limits.connection_requests_max as usize))
         .http2_max_header_list_size(Some(HEADER_BYTES_MAX))
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))

@@ -411,3 +411,32 @@ async fn connection_limit_error_names_the_setting() {
     drop(first);
     until("a connection slot is free again", async || second.info().await.is_ok()).await;
 }
+
+/// Calls reach their deadlines together when a node stalls.
+#[tokio::test(flavor = "multi_thread")]
+async fn cancelled_calls_leave_their_connection_open() {
+    const CALLS: usize = 200;
+    let node = Node::start(Options::plain()).await;
+    let stream = TcpStream::connect(node.client_addr()).await.unwrap();
+    let (client, mut connection) = h2::client::handshake(stream).await.unwrap();
+    let mut pings = connection.ping_pong().unwrap();
+    tokio::spawn(connection);
+    let call = async || {
+        let request = http::Request::post(format!("http://{}/grpc.health.v1.Health/Check", node.client_addr()));
+        let request = request.header("content-type", "application/grpc").body(()).unwrap();
+        client.clone().ready().await?.send_request(request, false)
+    };
+    pings.ping(h2::Ping::opaque()).await.unwrap();
+
+    node.pause();
+    for _ in 0..CALLS {
+        let (_response, mut body) = call().await.unwrap();
+        // h2 does not send a call that is cancelled while it is still queued.
+        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        body.send_reset(h2::Reason::CANCEL);
+    }
+    node.resume();
+    let (response, mut body) = call().await.unwrap();
+    body.send_data(framed(false, 0, &[]), true).unwrap();
+    assert_eq!(response.await.unwrap().status(), 200);
+}

@@ -19,6 +19,10 @@ use crate::Groups;
 use crate::model::{GroupId, NodeId};
 use crate::wire::internal as pb;
 
+/// Number of calls that a peer may cancel before this node has accepted them, as happens during a pause. Beyond it, h2 closes
+/// the connection.
+const CANCELLED_CALLS_MAX: usize = 4_096;
+
 /// The server side of the peer transport. Clones share their state.
 #[derive(Clone)]
 pub struct PeerServer(pub(super) Arc<ServerInner>);
@@ -62,6 +66,7 @@ impl PeerServer {
             .initial_stream_window_size(4 << 20)
             .initial_connection_window_size(8 << 20)
             .max_frame_size(1 << 20)
+            .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS_MAX))
             .http2_keepalive_interval(Some(config.keepalive_interval))
             .http2_keepalive_timeout(Some(config.keepalive_timeout))
     }
