@@ -9,5 +9,6 @@ mod client;
 mod console;
 mod golden;
 mod http;
+mod kafka_groups;
 mod server;
 mod torture;

@@ -72,6 +72,7 @@ struct Kafka {
     request_memory: ByteBudget,
     groups: groups::Loaded,
     group_index: groups::Index,
+    patterns: groups::Patterns,
     /// The last advertised address of each broker that has been reachable.
     addresses: parking_lot::Mutex<BTreeMap<u64, String>>,
 }
@@ -93,6 +94,7 @@ pub async fn listen(
         request_memory: ByteBudget::new("kafka_requests", REQUEST_MEMORY),
         groups: groups::Loaded::default(),
         group_index: groups::Index::default(),
+        patterns: groups::Patterns::default(),
         addresses: Default::default(),
     });
     loop {

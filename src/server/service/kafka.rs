@@ -39,6 +39,11 @@ impl Service {
         self.broker.view().stream_by_id(id)
     }
 
+    /// Returns a number that rises with every change of this node's catalog.
+    pub fn catalog_revision(&self) -> crate::model::Revision {
+        *self.broker.view().watch().borrow()
+    }
+
     /// Returns the active streams of a namespace that the caller may see. Copies that were set aside are omitted, because
     /// a subscription by pattern would receive their history again.
     pub fn active_streams(&self, context: &RequestContext, namespace: &str) -> Vec<Arc<StreamView>> {

@@ -34,7 +34,9 @@ const PROTOCOLS_MAX: usize = 32;
 const TEXT_BYTES_MAX: usize = 4_096;
 /// The timing of an incremental group.
 const SESSION_TIMEOUT_MS: u32 = 45_000;
-const HEARTBEAT_INTERVAL_MS: i32 = 1_000;
+/// The heartbeat interval grows with the members up to Kafka's default, because librdkafka also uses it as a time-out.
+const HEARTBEAT_INTERVALS_MS: std::ops::RangeInclusive<usize> = 1_000..=5_000;
+const HEARTBEAT_MS_PER_MEMBER: usize = 10;
 
 /// Returns the sorted topics in the metadata of a consumer. All versions start alike.
 fn subscribed_topics(metadata: &[u8]) -> Option<Vec<String>> {
@@ -138,6 +140,7 @@ impl Request<'_> {
         // A member without topics, such as a worker of Kafka Connect, must be able to consume something.
         let has_no_grant = member.topics.is_empty()
             && !self.allows(JOIN, "")
+            && !member.matched.iter().any(|topic| self.allows(JOIN, &topic.name))
             && !self.topics().iter().any(|stream| self.allows(JOIN, &stream.spec.name));
         for topic in member
             .topics
@@ -337,9 +340,11 @@ impl Request<'_> {
             group.reconcile(caller, request.member_epoch, owned.as_ref(), |member| {
                 self.subscribe(member, caller, &request)
             })?;
+            let (shortest, longest) = HEARTBEAT_INTERVALS_MS.into_inner();
+            let interval_ms = (group.record.members.len() * HEARTBEAT_MS_PER_MEMBER).clamp(shortest, longest);
             let response = ConsumerGroupHeartbeatResponse::default()
                 .with_member_id(Some(text(&id)))
-                .with_heartbeat_interval_ms(HEARTBEAT_INTERVAL_MS);
+                .with_heartbeat_interval_ms(interval_ms as i32);
             let Some(member) = group
                 .record
                 .members
@@ -405,15 +410,12 @@ impl Request<'_> {
         };
         let mut streams = Vec::from_iter(member.topics.iter().filter_map(named));
         if !member.pattern.is_empty() {
-            let pattern = regex_lite::RegexBuilder::new(&format!("^(?:{})$", member.pattern))
-                .size_limit(128 << 10)
-                .build();
-            let pattern = pattern.map_err(|error| Error::new(Code::InvalidRegularExpression, error.to_string()))?;
-            streams.extend(
-                self.topics().into_iter().filter(|stream| {
-                    pattern.is_match(topic_name(&stream.spec)) && self.allows(JOIN, &stream.spec.name)
-                }),
-            );
+            let topics = self
+                .kafka
+                .patterns
+                .topics(self.service, self.namespace, &member.pattern)?;
+            let allowed = topics.iter().filter(|stream| self.allows(JOIN, &stream.spec.name));
+            streams.extend(allowed.cloned());
         }
         let streams = BTreeMap::from_iter(
             streams

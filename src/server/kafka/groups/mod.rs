@@ -10,6 +10,7 @@ mod incremental;
 mod index;
 mod membership;
 mod offsets;
+mod patterns;
 mod state;
 mod store;
 #[cfg(test)]
@@ -24,6 +25,7 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::time::timeout;
 
 pub use self::index::Index;
+pub use self::patterns::Patterns;
 use self::state::Group;
 use crate::Kafka;
 use crate::error::{Code, Error, Result};
@@ -89,11 +91,28 @@ impl Kafka {
 }
 
 impl Slot {
-    /// Applies `change` and stores its effects. Cancel safe.
+    /// Applies `change`, and returns its result once the state that it has seen is stored. Cancel safe.
     async fn update<T>(&self, change: impl FnOnce(&mut Group) -> Result<T>) -> Result<T> {
         let (mut guard, term, mut group) = self.take().boxed().await.map_err(for_group)?;
         let result = change(&mut group);
-        if std::mem::take(&mut group.is_dirty) {
+        let unsaved = group.is_dirty.then_some((group.loaded, group.save_after));
+        *guard = Some((term, group));
+        drop(guard);
+        if let Some((loaded, save_after)) = unsaved {
+            if let Some(delay) = save_after.checked_duration_since(Instant::now()) {
+                tokio::time::sleep(delay).await;
+            }
+            // The lock is fair, so the requests that are already waiting add their changes to the same write.
+            self.save(loaded).boxed().await.map_err(for_group)?;
+        }
+        result
+    }
+
+    /// Stores the group if it has changed. Fails if the instance that was `loaded` at that time has been discarded.
+    async fn save(&self, loaded: Instant) -> Result<()> {
+        let (mut guard, term, mut group) = self.take().await?;
+        let is_current = group.loaded == loaded;
+        if is_current && std::mem::take(&mut group.is_dirty) {
             self.changes.send_replace(());
             group.record_partitions(|topic| {
                 let stream = self
@@ -102,13 +121,15 @@ impl Slot {
                     .stream_for_name(&self.namespace, &stream_name(topic))?;
                 Some(stream.shards.len() as u32)
             });
-            group.revision = store::save(&self.kafka.service, &self.subject, &group)
-                .boxed()
-                .await
-                .map_err(for_group)?;
+            group.revision = store::save(&self.kafka.service, &self.subject, &group).await?;
+            group.save_after = Instant::now() + group.save_interval();
         }
         *guard = Some((term, group));
-        result
+        if is_current {
+            Ok(())
+        } else {
+            Err(Code::NotCoordinator.into())
+        }
     }
 
     async fn take(&self) -> Result<(Guard<'_>, u64, Group)> {

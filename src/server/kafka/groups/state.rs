@@ -10,6 +10,9 @@ use crate::wire::internal::{self as pb, KafkaGroupState as State};
 
 /// Limits a group's members, so that its record fits in one message together with the assignments.
 const RECORD_BYTES_MAX: usize = 2 << 20;
+/// The rate at which a changing group is written, unless that would delay a response by more than [`SAVE_INTERVAL_MAX`].
+const SAVED_BYTES_PER_SECOND: f64 = 1e6;
+const SAVE_INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// The protocol type of consumers, as opposed to the workers of Kafka Connect.
 pub const CONSUMER: &str = "consumer";
 
@@ -25,6 +28,8 @@ pub struct Group {
     pub revision: u64,
     /// The record must be stored before a client receives a response.
     pub is_dirty: bool,
+    /// Changes until this time share one write.
+    pub save_after: Instant,
     pub now: Instant,
     /// A member's timeouts start no earlier, because the previous coordinator received its heartbeats.
     pub loaded: Instant,
@@ -72,6 +77,7 @@ impl Group {
             record,
             revision,
             is_dirty: false,
+            save_after: now,
             now,
             loaded: now,
             last_seen: HashMap::new(),
@@ -94,8 +100,14 @@ impl Group {
         record.initial_partitions = topics.into_iter().filter_map(initial).collect();
     }
 
+    /// Returns the minimum time between two writes. Each write has the whole record, and every member changes it during a
+    /// rebalance, so the bytes would otherwise grow with the square of the members.
+    pub fn save_interval(&self) -> Duration {
+        Duration::from_secs_f64(self.record.encoded_len() as f64 / SAVED_BYTES_PER_SECOND).min(SAVE_INTERVAL_MAX)
+    }
+
     pub fn is_unused(&self) -> bool {
-        self.record.members.is_empty() && self.offered.is_empty()
+        self.record.members.is_empty() && self.offered.is_empty() && !self.is_dirty
     }
 
     /// Returns the ID of the member with this instance ID.
