@@ -11,6 +11,7 @@ mod delivery;
 mod end;
 mod fill;
 mod history;
+mod matches;
 mod offloaded;
 mod scan;
 mod scheduled;
@@ -176,6 +177,7 @@ pub struct ShardReader {
     codecs: Codecs,
     consistency: Consistency,
     watch: Option<Box<Watch>>,
+    matches: Option<Box<matches::Matches>>,
     compacted: Option<compacted::Compacted>,
     hides_unconfirmed: bool,
     /// The standby must have the messages below this sequence before a client receives the reader's results.
@@ -213,6 +215,7 @@ impl ShardReader {
             codecs: Codecs::ALL,
             consistency: Consistency::Linearizable,
             watch: None,
+            matches: None,
             compacted: None,
             hides_unconfirmed: false,
             required_tail: Sequence::FIRST,
@@ -359,6 +362,7 @@ impl ShardReader {
     /// least one whole message.
     #[boxed]
     pub async fn step(&mut self, messages: u64, bytes: u64) -> Result<Step, ReadError> {
+        self.skip_unmatched();
         match (self.snapshot_end(), self.compacted) {
             // Boxed, so that the futures of other readers stay small.
             (Some(end), _) => Box::pin(self.step_watch(end, messages, bytes)).await,
@@ -576,6 +580,8 @@ impl ShardReader {
         // Ensure that the new replica has all the messages that the previous replica had, and fetch its tail before the
         // reader reports it.
         let source = replicas.ready_at(source, self.consistency).await?;
+        self.skip_unmatched();
+        self.matches = None;
         (self.source, self.positions) = Source::of(source, &replicas.groups);
         self.drop_read_ahead();
         if let Source::Remote(remote) = &self.source {

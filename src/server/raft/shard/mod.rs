@@ -236,6 +236,8 @@ pub struct ShardHandle {
     /// stream's writer.
     epochs: Mutex<Epochs>,
     consumers: RwLock<ConsumerStatuses>,
+    /// Signals the changes that concern a reader even if no new message matches its filters.
+    reader_events: watch::Sender<()>,
     consumer_changes: watch::Sender<()>,
     standby_changes: watch::Sender<()>,
     /// How far each source stream has been copied into this shard. Never ahead of the messages that readers can see.
@@ -266,6 +268,7 @@ impl ShardHandle {
             positions: watch::Sender::new(Positions::initial()),
             epochs: Mutex::default(),
             consumers: RwLock::default(),
+            reader_events: watch::Sender::new(()),
             consumer_changes: watch::Sender::new(()),
             standby_changes: watch::Sender::new(()),
             source_positions: Mutex::new(Arc::default()),
@@ -350,6 +353,17 @@ impl ShardHandle {
     /// this node.
     pub(super) fn wake_readers(&self) {
         self.positions.send_modify(|_| ());
+        self.reader_events.send_replace(());
+    }
+
+    /// Returns a receiver for the changes that a [`Subscription`](subscriptions::Subscription) does not report to a reader.
+    pub fn watch_reader_events(&self) -> watch::Receiver<()> {
+        self.reader_events.subscribe()
+    }
+
+    /// Returns the number of readers and other tasks that can wait for the positions.
+    pub fn watchers(&self) -> usize {
+        self.positions.receiver_count()
     }
 
     /// Returns the state as of the last applied entry.
@@ -435,12 +449,26 @@ impl ShardHandle {
         self.tail_history
             .lock()
             .record(positions.tail, std::time::Instant::now());
+        let mut before = positions;
         self.subscriptions.advance(positions.tail, || {
             self.positions.send_if_modified(|known| {
                 self.id_budget.update(known.ids, positions.ids);
-                std::mem::replace(known, positions) != positions
+                before = std::mem::replace(known, positions);
+                before != positions
             });
         });
+        let rules = |at: &Positions| {
+            (
+                at.removed,
+                at.closed,
+                at.revision,
+                at.watch_version,
+                at.standby.required_from,
+            )
+        };
+        if rules(&before) != rules(&positions) {
+            self.reader_events.send_replace(());
+        }
     }
 
     /// Returns a consumer's status as of the last applied entry.

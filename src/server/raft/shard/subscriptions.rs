@@ -1,4 +1,4 @@
-//! Tracks which new batches match the filters of a shard's active consumers.
+//! Tracks which new batches match the filters of a shard's active consumers, and of its waiting readers.
 //!
 //! Each batch is compared once with an index of all filters. A consumer whose filters do not match is not woken, and
 //! skips the batch without writing a Raft log entry.
@@ -196,6 +196,11 @@ impl Subscription {
     /// Waits until a batch has matched the consumer's filters since the last call.
     pub async fn matched(&self) {
         self.wake.notified().await;
+    }
+
+    /// Like [`Subscriptions::first_candidate`].
+    pub fn first_candidate(&self, next: Sequence, tail: Sequence) -> Sequence {
+        self.all.first_candidate(self.consumer, next, tail)
     }
 
     /// Returns whether the next batch is likely to match the consumer's filters, because the latest batches all did.

@@ -199,7 +199,7 @@ impl ReadHandler {
             for (_, reader) in &mut readers {
                 reader.drop_read_ahead();
             }
-            let mut changes: FuturesUnordered<_> = readers.iter_mut().map(|(_, r)| r.changed()).collect();
+            let mut changes = FuturesUnordered::from_iter(readers.iter_mut().map(|(_, r)| r.relevant_change()));
             let mut draining = self.admission.draining.clone();
             tokio::select! {
                 _ = changes.next() => {}
@@ -208,6 +208,9 @@ impl ReadHandler {
                 () = tokio::time::sleep_until(deadline) => break,
                 () = super::drained(&mut draining) => break,
             }
+        }
+        for (_, reader) in &mut readers {
+            reader.skip_unmatched();
         }
         if caught_up && consistency == Consistency::Linearizable && confirmed.elapsed() > CONFIRMATION_AGE_LIMIT {
             // After a long wait, confirm the tail again before reporting it as the end.

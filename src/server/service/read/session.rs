@@ -174,6 +174,9 @@ impl Session {
         let mut reported_caught_up = false;
         let mut tail_check = TailCheck::new(self.consistency);
         loop {
+            for (_, reader) in &mut self.readers {
+                reader.skip_unmatched();
+            }
             if *draining.borrow() {
                 return Err(self.go_away(reason::STOPPING, STOPPING));
             }
@@ -239,7 +242,7 @@ impl Session {
                 // The end has moved, and no further change of the shard may follow.
                 continue;
             }
-            let mut changes: FuturesUnordered<_> = self.readers.iter_mut().map(|(_, r)| r.changed()).collect();
+            let mut changes = FuturesUnordered::from_iter(self.readers.iter_mut().map(|(_, r)| r.relevant_change()));
             let may_send = throttled_until.is_none() && self.credit.may_send();
             let heartbeat_at = self.last_sent + HEARTBEAT_INTERVAL;
             let resume_at = throttled_until.or(self.credit.coalescing_until());

@@ -375,3 +375,41 @@ async fn subject_listing_examines_only_the_filters_prefixes() {
     assert_eq!(examined, ["a.1.x", "a.1.y", "c"]);
     lab.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_readers_wake_only_for_their_subjects() {
+    use futures_util::FutureExt as _;
+
+    let lab = TestBroker::start(0).await;
+    let access = lab.broker.shard(&lab.broker.stream("", "s").unwrap(), 0).unwrap();
+    let open = |subject: String| {
+        let filters = FilterSet::parse([subject]).ok();
+        lab.broker.replicas().reader(&access, Sequence::FIRST, filters)
+    };
+    let mut readers = Vec::from_iter((0..20).map(|key| open(format!("k{key}"))));
+    let woken = |readers: &mut [ShardReader]| {
+        let wakes = readers.iter_mut().map(|reader| reader.relevant_change().now_or_never());
+        Vec::from_iter(wakes.enumerate().filter_map(|(index, wake)| wake.map(|()| index)))
+    };
+    // The first wait only subscribes.
+    woken(&mut readers);
+    for reader in &mut readers {
+        reader.step(9, 1 << 20).await.unwrap();
+    }
+    lab.publish(&["k3", "other"], 0).await;
+    lab.publish(&["k5"], 0).await;
+    assert_eq!(woken(&mut readers), [3, 5]);
+    assert_eq!(
+        events(readers[5].step(9, 1 << 20).await.unwrap(), 0),
+        [message(3, "k5")]
+    );
+
+    // Only the reader whose message is deleted has missed anything.
+    lab.purge(None, "").await;
+    lab.publish(&["k7"], 0).await;
+    let mut step = async |index: usize| events(readers[index].step(9, 1 << 20).await.unwrap(), 0);
+    assert_eq!(step(7).await, [message(4, "k7")]);
+    assert_eq!(step(8).await, [ReceivedEvent::Tail(5)]);
+    assert_eq!(step(3).await, [ReceivedEvent::Truncated(1..4)]);
+    lab.shutdown().await;
+}
