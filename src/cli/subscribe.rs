@@ -222,7 +222,8 @@ impl SubArgs {
         if !self.filter.is_empty() {
             return Err(Failure::usage("give either a subject, or a stream name with --filter"));
         }
-        let (subject, streams) = (self.stream.clone(), client.list_streams("").await?);
+        let subject = self.stream.clone();
+        let streams = suggest::candidates_for_subject(client, &subject).await?;
         self.filter.push(units::subjects(&subject).map_err(Failure::usage)?);
         self.stream = match Vec::from_iter(suggest::streams_for_subject(&streams, &subject))[..] {
             [stream] => stream.to_owned(),

@@ -28,6 +28,17 @@ pub(super) fn similar_stream<'a>(streams: &'a [Stream], name: &str) -> Option<&'
     similar.min().map(|(_, name)| name)
 }
 
+/// Lists the streams with this subject or filter. If there is none, lists all streams, from which the caller derives a hint.
+pub(super) async fn candidates_for_subject(client: &Client, subject: &str) -> Result<Vec<Stream>, Failure> {
+    if crate::client::model::Filter::parse(subject).is_ok() {
+        let streams = client.streams_with_subject(subject).await?;
+        if stream_for_subject(&streams, subject).is_some() {
+            return Ok(streams);
+        }
+    }
+    Ok(client.list_streams("").await?)
+}
+
 /// The first stream with subjects that match this subject or filter.
 pub(super) fn stream_for_subject<'a>(streams: &'a [Stream], subject: &str) -> Option<&'a str> {
     streams_for_subject(streams, subject).next()

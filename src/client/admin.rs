@@ -143,10 +143,29 @@ impl Client {
     /// Like [`list_streams`](Self::list_streams). If `include_removed` is set, also lists deleted streams that can
     /// still be restored.
     pub async fn list_streams_with(&self, prefix: &str, include_removed: bool) -> Result<Vec<v1::Stream>, ClientError> {
+        self.list_all_streams(prefix, "", include_removed).await
+    }
+
+    /// Lists the streams that have a subject which `subject` matches. `subject` can be a filter.
+    pub async fn streams_with_subject(&self, subject: &str) -> Result<Vec<v1::Stream>, ClientError> {
+        let mut streams = self.list_all_streams("", subject, false).await?;
+        // During a rolling upgrade, a node may ignore the field.
+        let overlaps = |filter: &String| crate::model::subject::texts_overlap(filter, subject);
+        streams.retain(|stream| stream.spec.iter().flat_map(|spec| &spec.subjects).any(overlaps));
+        Ok(streams)
+    }
+
+    async fn list_all_streams(
+        &self,
+        prefix: &str,
+        subject: &str,
+        include_removed: bool,
+    ) -> Result<Vec<v1::Stream>, ClientError> {
         let mut all = Vec::new();
         let mut page_token = String::new();
         loop {
             let request = message!(v1::ListStreamsRequest {
+                subject: subject.to_owned(),
                 namespace: self.namespace(),
                 page_size: 1_000,
                 page_token,

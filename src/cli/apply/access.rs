@@ -1,6 +1,6 @@
 //! Plans the changes to roles, and to the roles and grants of users.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::file::{Key, Rights};
 use super::plan::Planner;
@@ -72,17 +72,22 @@ fn describe(sign: char, (namespace, stream, action, subject): &Right) -> String 
     )
 }
 
+fn by_name(users: Vec<proto::User>) -> BTreeMap<String, proto::User> {
+    users.into_iter().map(|user| (user.name.clone(), user)).collect()
+}
+
 impl<'a> Planner<'a> {
     pub async fn plan_access(&mut self) -> Result<(), Failure> {
         let sections = &self.file.sections;
         if sections.roles.is_none() && sections.users.is_none() {
             return Ok(());
         }
-        let roles = self.client.list_roles().await?;
-        let mut users = self.client.list_users_with_local_grants().await?;
-        let with_carried = self.client.list_users().await?;
+        let roles = self.client.list_roles().await?.into_iter();
+        let roles = BTreeMap::from_iter(roles.map(|role| (role.name.clone(), role)));
+        let mut users = by_name(self.client.list_users_with_local_grants().await?);
+        let with_carried = by_name(self.client.list_users().await?);
         for (key, declared) in sections.roles.iter().flatten() {
-            let current = roles.iter().find(|role| role.name == *key.get_ref());
+            let current = roles.get(key.get_ref());
             if declared.roles.is_some() || current.is_some_and(|role| role.built_in) {
                 return Err(self
                     .file
@@ -119,15 +124,15 @@ impl<'a> Planner<'a> {
         let mut used = BTreeSet::new();
         for (key, declared) in sections.users.iter().flatten() {
             for role in declared.roles.iter().flatten() {
-                if !is_declared(role.get_ref()) && roles.iter().all(|known| known.name != *role.get_ref()) {
+                if !is_declared(role.get_ref()) && !roles.contains_key(role.get_ref()) {
                     return Err(self
                         .file
                         .mistake(role, "there is no such role in the file or in the cluster"));
                 }
                 used.insert(role.to_string());
             }
-            let held = with_carried.iter().find(|user| user.name == *key.get_ref());
-            let current = users.iter().find(|user| user.name == *key.get_ref());
+            let held = with_carried.get(key.get_ref());
+            let current = users.get(key.get_ref());
             for (details, edit) in self
                 .edits(
                     key,
@@ -148,10 +153,12 @@ impl<'a> Planner<'a> {
                 };
                 self.add(format!("user {key}"), details, action);
             }
-            users.retain(|user| user.name != *key.get_ref() || declared.roles.is_none());
+            if declared.roles.is_some() {
+                users.remove(key.get_ref());
+            }
         }
-        used.extend(users.into_iter().flat_map(|user| user.roles));
-        for role in roles {
+        used.extend(users.into_values().flat_map(|user| user.roles));
+        for role in roles.into_values() {
             if sections.roles.is_some() && !role.built_in && !is_declared(&role.name) && !used.contains(&role.name) {
                 self.add(format!("role {}", role.name), Vec::new(), Action::DeleteRole(role.name));
             }

@@ -4,6 +4,7 @@ mod access;
 mod durability;
 mod export;
 mod file;
+mod overlaps;
 mod plan;
 mod settings;
 mod step;
@@ -53,11 +54,9 @@ pub struct ApplyArgs {
 
 /// Fails if the `current` plan no longer has one of the `confirmed` removals.
 fn check_still_planned(confirmed: &[Step], current: &[Step]) -> Result<(), Failure> {
-    let is_planned = |step: &Step| {
-        current
-            .iter()
-            .any(|other| other.is_removal() && other.target == step.target)
-    };
+    let removals = current.iter().filter(|step| step.is_removal());
+    let planned = std::collections::BTreeSet::from_iter(removals.map(|step| &step.target));
+    let is_planned = |step: &Step| planned.contains(&step.target);
     match confirmed.iter().find(|step| step.is_removal() && !is_planned(step)) {
         None => Ok(()),
         Some(step) => {

@@ -1,14 +1,14 @@
 //! Compares a file with the cluster. Planning changes nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem_protocol::kv::format::LockValue;
 use mainstem_protocol::wire::jetstream_keys::CONFIG_KEY;
 
 use super::file::{File, Key, Named, Settings};
+use super::overlaps::Overlaps;
 use super::settings::{Spec, bucket_of};
 use super::step::{Action, Step};
-use crate::client::model::subject::texts_overlap;
 use crate::client::proto::{self, ConsumerSpec, Stream, StreamSpec};
 use crate::client::{BucketSettings, Client, Start};
 use crate::consumer::spec::keeps_subjects;
@@ -16,6 +16,7 @@ use crate::failure::Failure;
 use crate::lock::DEFAULT_LOCK_BUCKET;
 use crate::output;
 use crate::stream::losses::Losses;
+use crate::stream::remainders;
 use crate::suggest::typo_distance;
 use crate::units::show_quantity;
 
@@ -42,11 +43,6 @@ struct Merged<S> {
 
 fn target_of(spec: &StreamSpec) -> String {
     bucket_of(spec).map_or_else(|| format!("stream {}", spec.name), |name| format!("bucket {name}"))
-}
-
-fn overlap(one: &StreamSpec, other: &StreamSpec) -> bool {
-    let is_shared = |subject: &String| other.subjects.iter().any(|theirs| texts_overlap(subject, theirs));
-    one.name != other.name && one.subjects.iter().any(is_shared)
 }
 
 /// Returns the streams of the namespace, by name.
@@ -184,17 +180,18 @@ impl<'a> Planner<'a> {
             .iter()
             .filter(|(name, stream)| !declared.contains_key(*name) && stream.written_in.is_empty());
         let mut omitted = Vec::from_iter(omitted.filter_map(|(_, stream)| stream.spec.as_ref()));
+        let planned = Overlaps::of(declared.values().map(|(_, spec)| spec).chain(omitted.iter().copied()));
         for (key, spec) in declared.values() {
-            let mut others = declared.values().map(|(_, spec)| spec).chain(omitted.iter().copied());
-            if let Some(other) = others.find(|other| overlap(spec, other)) {
+            if let Some(other) = planned.find(spec) {
                 return Err(self
                     .file
                     .mistake(key, format!("its subjects overlap those of {}", target_of(other))));
             }
         }
         self.order_by_dependencies(&existing);
-        let sources = Vec::from_iter(declared.values().flat_map(|(_, spec)| &spec.sources));
-        omitted.retain(|spec| sources.iter().all(|source| source.stream != spec.name));
+        let sources = declared.values().flat_map(|(_, spec)| &spec.sources);
+        let sources = BTreeSet::from_iter(sources.map(|source| &source.stream));
+        omitted.retain(|spec| !sources.contains(&spec.name));
         let Some(consumers) = &sections.consumers else {
             return self.plan_removals(omitted).await;
         };
@@ -220,14 +217,12 @@ impl<'a> Planner<'a> {
 
     /// Puts the streams last that have sources, or that take subjects from another stream.
     fn order_by_dependencies(&mut self, existing: &BTreeMap<String, Stream>) {
+        let existing = Overlaps::of(existing.values().flat_map(|stream| &stream.spec));
         self.steps.sort_by_cached_key(|step| {
             if let Action::UpdateStream(stream, _) = &step.action
                 && let Some(spec) = &stream.spec
             {
-                return existing
-                    .values()
-                    .flat_map(|other| &other.spec)
-                    .any(|other| overlap(spec, other));
+                return existing.find(spec).is_some();
             }
             matches!(&step.action, Action::CreateStream(spec) if !spec.sources.is_empty())
         });
@@ -294,7 +289,8 @@ impl<'a> Planner<'a> {
                 let had_copies = current.spec.as_ref().is_some_and(|spec| spec.replicas > 1);
                 let loses_copies = had_copies && stored.replicas == 1 && paths.iter().any(|path| path == "replicas");
                 let copies = loses_copies.then(|| "all but one copy of each message".to_owned());
-                let loss = losses.map(|losses| losses.count()).or(copies);
+                let omitted = remainders::omitted(self.client, &stored, &paths).await?;
+                let loss = losses.map(|losses| losses.count()).or(copies).or(omitted);
                 let stream = Box::new(Stream {
                     spec: Some(stored.clone()),
                     ..current.clone()

@@ -255,7 +255,7 @@ impl PubArgs {
         let (Some((prefix, _)), None) = (self.stream.split_once('.'), &self.subject) else {
             return Ok(());
         };
-        let streams = client.list_streams("").await?;
+        let streams = suggest::candidates_for_subject(client, &self.stream).await?;
         let Some(stream) = suggest::stream_for_subject(&streams, &self.stream) else {
             let message = format!(
                 "no stream has the name or the subject {} [STREAM_NOT_FOUND]",

@@ -180,7 +180,7 @@ impl Client {
             stream: stream.to_owned(),
             name: name.to_owned(),
             after,
-            max_messages: 0,
+            max_messages: 1_000,
         });
         let call = async |c| consumers(c).list_dead_letters(self.request(request.clone())).await;
         self.connection.call(Idempotency::Safe, call).await

@@ -17,6 +17,7 @@ pub mod schedule;
 pub mod size;
 pub mod stored;
 pub mod subject;
+pub mod subject_index;
 pub mod transform;
 
 pub use batch::{BatchBuilder, BatchError, BatchView, Codec, RecordView};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use prost::Message;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-use super::SubjectIndex;
+use crate::model::subject_index::SubjectIndex;
 use crate::model::{Filter, StreamId};
 use crate::wire::internal::v1::{self as pb, DirectoryEntry};
 

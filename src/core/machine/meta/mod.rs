@@ -38,7 +38,6 @@ mod shard_settings;
 mod shared_map;
 mod stream_table;
 mod streams;
-mod subjects;
 mod successor;
 mod tier;
 mod tombstones;
@@ -82,7 +81,6 @@ pub use requests::{remembered, remembered_outcome};
 pub use reuse::{activation_waits_for, is_updating, late_shards};
 pub use shard_settings::shards_behind;
 use stream_table::StreamTable;
-pub use subjects::SubjectIndex;
 pub use tier::tiered_revisions;
 
 /// The ID of the catalog replica on the first node. Later replicas get increasing IDs.

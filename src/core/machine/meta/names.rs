@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{SubjectIndex, filters_of, id_of, spec_of};
+use super::{filters_of, id_of, spec_of};
 use crate::model::StreamId;
+use crate::model::subject_index::SubjectIndex;
 use crate::wire::internal::v1 as pb;
 
 /// The names and subjects of the streams that are being created or are active, by namespace.

@@ -18,7 +18,7 @@ from mainstem.v1 import consumer_pb2 as mainstem_dot_v1_dot_consumer__pb2
 from mainstem.v1 import types_pb2 as mainstem_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17mainstem/v1/admin.proto\x12\x0bmainstem.v1\x1a google/protobuf/field_mask.proto\x1a\x18mainstem/v1/access.proto\x1a\x1amainstem/v1/consumer.proto\x1a\x17mainstem/v1/types.proto\"P\n\x13\x43reateStreamRequest\x12%\n\x04spec\x18\x01 \x01(\x0b\x32\x17.mainstem.v1.StreamSpec\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"L\n\x14\x43reateStreamResponse\x12#\n\x06stream\x18\x01 \x01(\x0b\x32\x13.mainstem.v1.Stream\x12\x0f\n\x07\x65xisted\x18\x02 \x01(\x08\"3\n\x10GetStreamRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"8\n\x11GetStreamResponse\x12#\n\x06stream\x18\x01 \x01(\x0b\x32\x13.mainstem.v1.Stream\"|\n\x12ListStreamsRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x13\n\x0bname_prefix\x18\x04 \x01(\t\x12\x17\n\x0finclude_removed\x18\x05 \x01(\x08\"T\n\x13ListStreamsResponse\x12$\n\x07streams\x18\x01 \x03(\x0b\x32\x13.mainstem.v1.Stream\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xca\x01\n\x13UpdateStreamRequest\x12%\n\x04spec\x18\x01 \x01(\x0b\x32\x17.mainstem.v1.StreamSpec\x12/\n\x0bupdate_mask\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\x12\x1e\n\x11\x65xpected_revision\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x11\n\tstream_id\x18\x05 \x01(\tB\x14\n\x12_expected_revision\";\n\x14UpdateStreamResponse\x12#\n\x06stream\x18\x01 \x01(\x0b\x32\x13.mainstem.v1.Stream\"\xb7\x01\n\x13\x44\x65leteStreamRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x15\n\x08grace_us\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x1e\n\x11\x65xpected_revision\x18\x04 \x01(\x04H\x01\x88\x01\x01\x12\x12\n\nrequest_id\x18\x05 \x01(\t\x12\x11\n\tstream_id\x18\x06 \x01(\tB\x0b\n\t_grace_usB\x14\n\x12_expected_revision\";\n\x14\x44\x65leteStreamResponse\x12#\n\x06stream\x18\x01 \x01(\x0b\x32\x13.mainstem.v1.Stream\"r\n\x15UndeleteStreamRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x16\n\tstream_id\x18\x03 \x01(\tH\x00\x88\x01\x01\x12\x12\n\nrequest_id\x18\x04 \x01(\tB\x0c\n\n_stream_id\"=\n\x16UndeleteStreamResponse\x12#\n\x06stream\x18\x01 \x01(\x0b\x32\x13.mainstem.v1.Stream\"\xc8\x01\n\x12PurgeStreamRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06shards\x18\x03 \x03(\r\x12\x19\n\x0f\x62\x65\x66ore_sequence\x18\x04 \x01(\x04H\x00\x12\x0e\n\x04keep\x18\x05 \x01(\x04H\x00\x12\x17\n\ronly_sequence\x18\t \x01(\x04H\x00\x12\x0e\n\x06\x66ilter\x18\x06 \x01(\t\x12\x12\n\nrequest_id\x18\x07 \x01(\t\x12\x11\n\tstream_id\x18\x08 \x01(\tB\x06\n\x04upto\".\n\x13PurgeStreamResponse\x12\x17\n\x0fpurged_messages\x18\x01 \x01(\x04\"\x16\n\x14GetServerInfoRequest\"\x96\x03\n\x15GetServerInfoResponse\x12\x0f\n\x07version\x18\x01 \x01(\t\x12\x0f\n\x07\x63luster\x18\x02 \x01(\t\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x0f\n\x07node_id\x18\x04 \x01(\x04\x12\x11\n\tnode_name\x18\x05 \x01(\t\x12\x13\n\x0bincarnation\x18\x06 \x01(\x04\x12\x12\n\nstarted_us\x18\x07 \x01(\x04\x12\x0f\n\x07time_us\x18\x08 \x01(\x04\x12\x10\n\x08\x66\x65\x61tures\x18\t \x03(\t\x12>\n\x06limits\x18\n \x03(\x0b\x32..mainstem.v1.GetServerInfoResponse.LimitsEntry\x12\x0e\n\x06\x61larms\x18\x0b \x03(\t\x12&\n\x05nodes\x18\x0c \x03(\x0b\x32\x17.mainstem.v1.ServerNode\x12\x17\n\x0f\x63luster_version\x18\r \x01(\r\x12\x17\n\x0f\x63\x61talog_problem\x18\x0e \x01(\t\x1a-\n\x0bLimitsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x81\x01\n\x05Specs\x12\'\n\x06stream\x18\x01 \x01(\x0b\x32\x17.mainstem.v1.StreamSpec\x12+\n\x08\x63onsumer\x18\x02 \x01(\x0b\x32\x19.mainstem.v1.ConsumerSpec\x12\"\n\x06grants\x18\x03 \x03(\x0b\x32\x12.mainstem.v1.Grant2\xe4\x05\n\rStreamService\x12S\n\x0c\x43reateStream\x12 .mainstem.v1.CreateStreamRequest\x1a!.mainstem.v1.CreateStreamResponse\x12S\n\x0c\x45nsureStream\x12 .mainstem.v1.CreateStreamRequest\x1a!.mainstem.v1.CreateStreamResponse\x12\x34\n\nCheckSpecs\x12\x12.mainstem.v1.Specs\x1a\x12.mainstem.v1.Specs\x12J\n\tGetStream\x12\x1d.mainstem.v1.GetStreamRequest\x1a\x1e.mainstem.v1.GetStreamResponse\x12P\n\x0bListStreams\x12\x1f.mainstem.v1.ListStreamsRequest\x1a .mainstem.v1.ListStreamsResponse\x12S\n\x0cUpdateStream\x12 .mainstem.v1.UpdateStreamRequest\x1a!.mainstem.v1.UpdateStreamResponse\x12S\n\x0c\x44\x65leteStream\x12 .mainstem.v1.DeleteStreamRequest\x1a!.mainstem.v1.DeleteStreamResponse\x12Y\n\x0eUndeleteStream\x12\".mainstem.v1.UndeleteStreamRequest\x1a#.mainstem.v1.UndeleteStreamResponse\x12P\n\x0bPurgeStream\x12\x1f.mainstem.v1.PurgeStreamRequest\x1a .mainstem.v1.PurgeStreamResponse2g\n\rServerService\x12V\n\rGetServerInfo\x12!.mainstem.v1.GetServerInfoRequest\x1a\".mainstem.v1.GetServerInfoResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17mainstem/v1/admin.proto\x12\x0bmainstem.v1\x1a google/protobuf/field_mask.proto\x1a\x18mainstem/v1/access.proto\x1a\x1amainstem/v1/consumer.proto\x1a\x17mainstem/v1/types.proto\"P\n\x13\x43reateStreamRequest\x12%\n\x04spec\x18\x01 \x01(\x0b\x32\x17.mainstem.v1.StreamSpec\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"L\n\x14\x43reateStreamResponse\x12#\n\x06stream\x18\x01 \x01(\x0b\x32\x13.mainstem.v1.Stream\x12\x0f\n\x07\x65xisted\x18\x02 \x01(\x08\"3\n\x10GetStreamRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"8\n\x11GetStreamResponse\x12#\n\x06stream\x18\x01 \x01(\x0b\x32\x13.mainstem.v1.Stream\"\x8d\x01\n\x12ListStreamsRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x13\n\x0bname_prefix\x18\x04 \x01(\t\x12\x17\n\x0finclude_removed\x18\x05 \x01(\x08\x12\x0f\n\x07subject\x18\x06 \x01(\t\"T\n\x13ListStreamsResponse\x12$\n\x07streams\x18\x01 \x03(\x0b\x32\x13.mainstem.v1.Stream\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xca\x01\n\x13UpdateStreamRequest\x12%\n\x04spec\x18\x01 \x01(\x0b\x32\x17.mainstem.v1.StreamSpec\x12/\n\x0bupdate_mask\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\x12\x1e\n\x11\x65xpected_revision\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x11\n\tstream_id\x18\x05 \x01(\tB\x14\n\x12_expected_revision\";\n\x14UpdateStreamResponse\x12#\n\x06stream\x18\x01 \x01(\x0b\x32\x13.mainstem.v1.Stream\"\xb7\x01\n\x13\x44\x65leteStreamRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x15\n\x08grace_us\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x1e\n\x11\x65xpected_revision\x18\x04 \x01(\x04H\x01\x88\x01\x01\x12\x12\n\nrequest_id\x18\x05 \x01(\t\x12\x11\n\tstream_id\x18\x06 \x01(\tB\x0b\n\t_grace_usB\x14\n\x12_expected_revision\";\n\x14\x44\x65leteStreamResponse\x12#\n\x06stream\x18\x01 \x01(\x0b\x32\x13.mainstem.v1.Stream\"r\n\x15UndeleteStreamRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x16\n\tstream_id\x18\x03 \x01(\tH\x00\x88\x01\x01\x12\x12\n\nrequest_id\x18\x04 \x01(\tB\x0c\n\n_stream_id\"=\n\x16UndeleteStreamResponse\x12#\n\x06stream\x18\x01 \x01(\x0b\x32\x13.mainstem.v1.Stream\"\xc8\x01\n\x12PurgeStreamRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06shards\x18\x03 \x03(\r\x12\x19\n\x0f\x62\x65\x66ore_sequence\x18\x04 \x01(\x04H\x00\x12\x0e\n\x04keep\x18\x05 \x01(\x04H\x00\x12\x17\n\ronly_sequence\x18\t \x01(\x04H\x00\x12\x0e\n\x06\x66ilter\x18\x06 \x01(\t\x12\x12\n\nrequest_id\x18\x07 \x01(\t\x12\x11\n\tstream_id\x18\x08 \x01(\tB\x06\n\x04upto\".\n\x13PurgeStreamResponse\x12\x17\n\x0fpurged_messages\x18\x01 \x01(\x04\"\x16\n\x14GetServerInfoRequest\"\x96\x03\n\x15GetServerInfoResponse\x12\x0f\n\x07version\x18\x01 \x01(\t\x12\x0f\n\x07\x63luster\x18\x02 \x01(\t\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x0f\n\x07node_id\x18\x04 \x01(\x04\x12\x11\n\tnode_name\x18\x05 \x01(\t\x12\x13\n\x0bincarnation\x18\x06 \x01(\x04\x12\x12\n\nstarted_us\x18\x07 \x01(\x04\x12\x0f\n\x07time_us\x18\x08 \x01(\x04\x12\x10\n\x08\x66\x65\x61tures\x18\t \x03(\t\x12>\n\x06limits\x18\n \x03(\x0b\x32..mainstem.v1.GetServerInfoResponse.LimitsEntry\x12\x0e\n\x06\x61larms\x18\x0b \x03(\t\x12&\n\x05nodes\x18\x0c \x03(\x0b\x32\x17.mainstem.v1.ServerNode\x12\x17\n\x0f\x63luster_version\x18\r \x01(\r\x12\x17\n\x0f\x63\x61talog_problem\x18\x0e \x01(\t\x1a-\n\x0bLimitsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x81\x01\n\x05Specs\x12\'\n\x06stream\x18\x01 \x01(\x0b\x32\x17.mainstem.v1.StreamSpec\x12+\n\x08\x63onsumer\x18\x02 \x01(\x0b\x32\x19.mainstem.v1.ConsumerSpec\x12\"\n\x06grants\x18\x03 \x03(\x0b\x32\x12.mainstem.v1.Grant2\xe4\x05\n\rStreamService\x12S\n\x0c\x43reateStream\x12 .mainstem.v1.CreateStreamRequest\x1a!.mainstem.v1.CreateStreamResponse\x12S\n\x0c\x45nsureStream\x12 .mainstem.v1.CreateStreamRequest\x1a!.mainstem.v1.CreateStreamResponse\x12\x34\n\nCheckSpecs\x12\x12.mainstem.v1.Specs\x1a\x12.mainstem.v1.Specs\x12J\n\tGetStream\x12\x1d.mainstem.v1.GetStreamRequest\x1a\x1e.mainstem.v1.GetStreamResponse\x12P\n\x0bListStreams\x12\x1f.mainstem.v1.ListStreamsRequest\x1a .mainstem.v1.ListStreamsResponse\x12S\n\x0cUpdateStream\x12 .mainstem.v1.UpdateStreamRequest\x1a!.mainstem.v1.UpdateStreamResponse\x12S\n\x0c\x44\x65leteStream\x12 .mainstem.v1.DeleteStreamRequest\x1a!.mainstem.v1.DeleteStreamResponse\x12Y\n\x0eUndeleteStream\x12\".mainstem.v1.UndeleteStreamRequest\x1a#.mainstem.v1.UndeleteStreamResponse\x12P\n\x0bPurgeStream\x12\x1f.mainstem.v1.PurgeStreamRequest\x1a .mainstem.v1.PurgeStreamResponse2g\n\rServerService\x12V\n\rGetServerInfo\x12!.mainstem.v1.GetServerInfoRequest\x1a\".mainstem.v1.GetServerInfoResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,36 +36,36 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_GETSTREAMREQUEST']._serialized_end=364
   _globals['_GETSTREAMRESPONSE']._serialized_start=366
   _globals['_GETSTREAMRESPONSE']._serialized_end=422
-  _globals['_LISTSTREAMSREQUEST']._serialized_start=424
-  _globals['_LISTSTREAMSREQUEST']._serialized_end=548
-  _globals['_LISTSTREAMSRESPONSE']._serialized_start=550
-  _globals['_LISTSTREAMSRESPONSE']._serialized_end=634
-  _globals['_UPDATESTREAMREQUEST']._serialized_start=637
-  _globals['_UPDATESTREAMREQUEST']._serialized_end=839
-  _globals['_UPDATESTREAMRESPONSE']._serialized_start=841
-  _globals['_UPDATESTREAMRESPONSE']._serialized_end=900
-  _globals['_DELETESTREAMREQUEST']._serialized_start=903
-  _globals['_DELETESTREAMREQUEST']._serialized_end=1086
-  _globals['_DELETESTREAMRESPONSE']._serialized_start=1088
-  _globals['_DELETESTREAMRESPONSE']._serialized_end=1147
-  _globals['_UNDELETESTREAMREQUEST']._serialized_start=1149
-  _globals['_UNDELETESTREAMREQUEST']._serialized_end=1263
-  _globals['_UNDELETESTREAMRESPONSE']._serialized_start=1265
-  _globals['_UNDELETESTREAMRESPONSE']._serialized_end=1326
-  _globals['_PURGESTREAMREQUEST']._serialized_start=1329
-  _globals['_PURGESTREAMREQUEST']._serialized_end=1529
-  _globals['_PURGESTREAMRESPONSE']._serialized_start=1531
-  _globals['_PURGESTREAMRESPONSE']._serialized_end=1577
-  _globals['_GETSERVERINFOREQUEST']._serialized_start=1579
-  _globals['_GETSERVERINFOREQUEST']._serialized_end=1601
-  _globals['_GETSERVERINFORESPONSE']._serialized_start=1604
-  _globals['_GETSERVERINFORESPONSE']._serialized_end=2010
-  _globals['_GETSERVERINFORESPONSE_LIMITSENTRY']._serialized_start=1965
-  _globals['_GETSERVERINFORESPONSE_LIMITSENTRY']._serialized_end=2010
-  _globals['_SPECS']._serialized_start=2013
-  _globals['_SPECS']._serialized_end=2142
-  _globals['_STREAMSERVICE']._serialized_start=2145
-  _globals['_STREAMSERVICE']._serialized_end=2885
-  _globals['_SERVERSERVICE']._serialized_start=2887
-  _globals['_SERVERSERVICE']._serialized_end=2990
+  _globals['_LISTSTREAMSREQUEST']._serialized_start=425
+  _globals['_LISTSTREAMSREQUEST']._serialized_end=566
+  _globals['_LISTSTREAMSRESPONSE']._serialized_start=568
+  _globals['_LISTSTREAMSRESPONSE']._serialized_end=652
+  _globals['_UPDATESTREAMREQUEST']._serialized_start=655
+  _globals['_UPDATESTREAMREQUEST']._serialized_end=857
+  _globals['_UPDATESTREAMRESPONSE']._serialized_start=859
+  _globals['_UPDATESTREAMRESPONSE']._serialized_end=918
+  _globals['_DELETESTREAMREQUEST']._serialized_start=921
+  _globals['_DELETESTREAMREQUEST']._serialized_end=1104
+  _globals['_DELETESTREAMRESPONSE']._serialized_start=1106
+  _globals['_DELETESTREAMRESPONSE']._serialized_end=1165
+  _globals['_UNDELETESTREAMREQUEST']._serialized_start=1167
+  _globals['_UNDELETESTREAMREQUEST']._serialized_end=1281
+  _globals['_UNDELETESTREAMRESPONSE']._serialized_start=1283
+  _globals['_UNDELETESTREAMRESPONSE']._serialized_end=1344
+  _globals['_PURGESTREAMREQUEST']._serialized_start=1347
+  _globals['_PURGESTREAMREQUEST']._serialized_end=1547
+  _globals['_PURGESTREAMRESPONSE']._serialized_start=1549
+  _globals['_PURGESTREAMRESPONSE']._serialized_end=1595
+  _globals['_GETSERVERINFOREQUEST']._serialized_start=1597
+  _globals['_GETSERVERINFOREQUEST']._serialized_end=1619
+  _globals['_GETSERVERINFORESPONSE']._serialized_start=1622
+  _globals['_GETSERVERINFORESPONSE']._serialized_end=2028
+  _globals['_GETSERVERINFORESPONSE_LIMITSENTRY']._serialized_start=1983
+  _globals['_GETSERVERINFORESPONSE_LIMITSENTRY']._serialized_end=2028
+  _globals['_SPECS']._serialized_start=2031
+  _globals['_SPECS']._serialized_end=2160
+  _globals['_STREAMSERVICE']._serialized_start=2163
+  _globals['_STREAMSERVICE']._serialized_end=2903
+  _globals['_SERVERSERVICE']._serialized_start=2905
+  _globals['_SERVERSERVICE']._serialized_end=3008
 # @@protoc_insertion_point(module_scope)

@@ -40,18 +40,20 @@ class GetStreamResponse(_message.Message):
     def __init__(self, stream: _Optional[_Union[_types_pb2.Stream, _Mapping]] = ...) -> None: ...
 
 class ListStreamsRequest(_message.Message):
-    __slots__ = ("namespace", "page_size", "page_token", "name_prefix", "include_removed")
+    __slots__ = ("namespace", "page_size", "page_token", "name_prefix", "include_removed", "subject")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     NAME_PREFIX_FIELD_NUMBER: _ClassVar[int]
     INCLUDE_REMOVED_FIELD_NUMBER: _ClassVar[int]
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     page_size: int
     page_token: str
     name_prefix: str
     include_removed: bool
-    def __init__(self, namespace: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., name_prefix: _Optional[str] = ..., include_removed: bool = ...) -> None: ...
+    subject: str
+    def __init__(self, namespace: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., name_prefix: _Optional[str] = ..., include_removed: bool = ..., subject: _Optional[str] = ...) -> None: ...
 
 class ListStreamsResponse(_message.Message):
     __slots__ = ("streams", "next_page_token")

@@ -23,11 +23,10 @@ pub(super) async fn load(
     };
     let (state, shard, from) = (groups.state().clone(), shared.shard, look.dead_from);
     let read = run_blocking(move || {
-        let parts = state.consumers(shard).map_err(|error| error.to_string())?;
         let id = status.consumer.id;
-        let own = parts.iter().filter(|((consumer, _), _)| *consumer == id);
-        let own = own.map(|((_, part), record)| (*part, record.as_ref()));
-        dead_letters_of(id, own, from).map_err(|error| error.to_string())
+        let parts = state.consumer(shard, id).map_err(|error| error.to_string())?;
+        let parts = parts.iter().map(|(part, record)| (*part, record.as_ref()));
+        dead_letters_of(id, parts, from).map_err(|error| error.to_string())
     });
     let letters = read
         .await

@@ -20,9 +20,10 @@ use tokio::sync::watch;
 pub use self::owners::{Paused, destination_filter};
 use super::failover::Phase;
 pub use crate::machine::meta::{AccessView, RoleView, UserView};
-use crate::machine::meta::{AuditQueue, SubjectIndex, activation_waits_for, is_updating, late_shards, shards_behind};
+use crate::machine::meta::{AuditQueue, activation_waits_for, is_updating, late_shards, shards_behind};
 use crate::machine::placement::is_lost;
 use crate::model::subject::Filter;
+use crate::model::subject_index::SubjectIndex;
 use crate::model::{GroupId, NodeId, ReplicaId, Revision, ShardId, StreamId};
 use crate::raft::{MetaChange, MetaObserver};
 use crate::wire::{internal as pb, jetstream, v1};
@@ -315,6 +316,16 @@ impl View {
         let inner = self.inner.read();
         let owner = inner.subjects.get(namespace)?.owner_of(subject)?;
         inner.streams.get(&owner).cloned()
+    }
+
+    /// Returns the streams with subjects that overlap `filter`, in name order.
+    pub fn streams_overlapping(&self, namespace: &str, filter: &crate::model::Filter) -> Vec<Arc<StreamView>> {
+        let inner = self.inner.read();
+        let index = inner.subjects.get(namespace);
+        let ids = index.into_iter().flat_map(|index| index.overlapping(filter));
+        let mut streams = Vec::from_iter(ids.filter_map(|id| inner.streams.get(&id).cloned()));
+        streams.sort_by(|one, other| one.spec.name.cmp(&other.spec.name));
+        streams
     }
 
     /// Lists the streams of a namespace in name order, starting after `after`.

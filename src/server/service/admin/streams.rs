@@ -169,6 +169,20 @@ impl StreamHandler {
         } as usize;
         let namespace = namespace_or_default(&request.namespace);
         let view = self.broker.view();
+        if !request.subject.is_empty() {
+            let invalid = |why: &str| ServiceError::new(reason::BAD_REQUEST, format!("subject: {why}"));
+            if request.include_removed {
+                return Err(invalid("a removed stream has no subjects, so omit include_removed"));
+            }
+            let filter = crate::model::Filter::parse(&request.subject).map_err(|error| invalid(&error.to_string()))?;
+            let mut page = view.streams_overlapping(namespace, &filter);
+            page.retain(|stream| {
+                let name = &stream.spec.name;
+                *name > request.page_token && name.starts_with(&request.name_prefix) && is_visible(context, stream)
+            });
+            page.truncate(size + 1);
+            return Ok(self.page(&mut page, size, |s| s.spec.name.clone()).await);
+        }
         if request.include_removed {
             // Removed streams are not in the name index. There are few, so sort them together with the active streams.
             let mut all: Vec<_> = view

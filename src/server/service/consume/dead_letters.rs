@@ -126,16 +126,21 @@ impl DeadLetterHandler {
                     let all = run.first.get().max(from)..run.first.get() + run.count;
                     all.map(|sequence| (sequence, run.attempt))
                 });
-                for (sequence, attempt) in sequences {
-                    if response.letters.len() >= max as usize {
-                        return Ok(response);
-                    }
-                    let wanted = MessageSelector::Sequence(Sequence::new(sequence));
-                    let found =
-                        self.broker
-                            .point_reads()
-                            .get(&resolved.stream, access, wanted, Consistency::Linearizable);
-                    let message = match found.await {
+                let missing = max as usize - response.letters.len();
+                let wanted = Vec::from_iter(sequences.take(missing.max(1)));
+                if wanted.is_empty() {
+                    break;
+                }
+                if missing == 0 {
+                    return Ok(response);
+                }
+                let selector = |(sequence, _): &(u64, u32)| MessageSelector::Sequence(Sequence::new(*sequence));
+                let selectors = wanted.iter().map(selector).collect();
+                let (reads, room) = (self.broker.point_reads(), RESPONSE_BYTES_MAX.saturating_sub(bytes));
+                let found = reads.get_many(&resolved.stream, access, selectors, room, Consistency::Linearizable);
+                for ((sequence, attempt), found) in wanted.into_iter().zip(found.await?) {
+                    from = sequence + 1;
+                    let message = match found {
                         Ok(found) if !may_see(&found.record.subject) => continue,
                         Ok(found) => message_of(shard, found.sequence, found.append_time, found.record),
                         // The message is no longer retained.
@@ -158,10 +163,6 @@ impl DeadLetterHandler {
                         },
                     });
                     response.next = Some(v1::MessagePosition { shard, sequence });
-                }
-                match runs.last() {
-                    Some(last) => from = last.first.get() + last.count,
-                    None => break,
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! Finds the streams whose filters overlap a given filter. The filters are stored in a trie of tokens, so that a lookup
 //! need not examine each of thousands of streams.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::{Filter, StreamId};
 
@@ -63,24 +63,23 @@ impl Node {
         self.children.values().chain(&self.star).map(|node| &**node)
     }
 
-    /// Returns the first stream, other than `except`, with a filter that overlaps the remaining `tokens`.
-    fn find(&self, tokens: &[&str], except: Option<StreamId>) -> Option<StreamId> {
-        let other = |owners: &[StreamId]| owners.iter().copied().find(|owner| Some(*owner) != except);
+    /// Returns the first stream that has a filter overlapping the remaining `tokens`, and that `accept` accepts.
+    fn find(&self, tokens: &[&str], accept: &mut dyn FnMut(StreamId) -> bool) -> Option<StreamId> {
         let Some((token, after)) = tokens.split_first() else {
-            return other(&self.end);
+            return self.end.iter().copied().find(|owner| accept(*owner));
         };
-        if let Some(owner) = other(&self.rest) {
+        if let Some(owner) = self.rest.iter().copied().find(|owner| accept(*owner)) {
             return Some(owner);
         }
         match *token {
-            ">" => self.nodes_below().find_map(|node| node.find_any(except)),
-            "*" => self.nodes_below().find_map(|node| node.find(after, except)),
+            ">" => self.nodes_below().find_map(|node| node.find_any(accept)),
+            "*" => self.nodes_below().find_map(|node| node.find(after, accept)),
             token => self
                 .children
                 .get(token)
                 .into_iter()
                 .chain(&self.star)
-                .find_map(|node| node.find(after, except)),
+                .find_map(|node| node.find(after, accept)),
         }
     }
 
@@ -100,12 +99,12 @@ impl Node {
         literal.chain(&self.star).find_map(|node| node.owner_of(after))
     }
 
-    fn find_any(&self, except: Option<StreamId>) -> Option<StreamId> {
+    fn find_any(&self, accept: &mut dyn FnMut(StreamId) -> bool) -> Option<StreamId> {
         let owners = self.end.iter().chain(&self.rest);
         owners
             .copied()
-            .find(|owner| Some(*owner) != except)
-            .or_else(|| self.nodes_below().find_map(|node| node.find_any(except)))
+            .find(|owner| accept(*owner))
+            .or_else(|| self.nodes_below().find_map(|node| node.find_any(accept)))
     }
 }
 
@@ -130,7 +129,17 @@ impl SubjectIndex {
     /// deterministic.
     pub fn find_overlap(&self, filter: &Filter, except: Option<StreamId>) -> Option<StreamId> {
         let tokens: Vec<&str> = filter.tokens().collect();
-        self.root.find(&tokens, except)
+        self.root.find(&tokens, &mut |owner| Some(owner) != except)
+    }
+
+    /// Returns all streams that have a filter overlapping `filter`.
+    pub fn overlapping(&self, filter: &Filter) -> BTreeSet<StreamId> {
+        let mut all = BTreeSet::new();
+        self.root.find(&Vec::from_iter(filter.tokens()), &mut |owner| {
+            all.insert(owner);
+            false
+        });
+        all
     }
 
     /// Returns the stream whose filters match `subject`.
@@ -168,6 +177,7 @@ mod tests {
             for b in &filters {
                 assert_eq!(index.find_overlap(b, None), a.overlaps(b).then_some(owner), "{a} {b}");
                 assert_eq!(index.find_overlap(b, Some(owner)), None);
+                assert_eq!(index.overlapping(b).contains(&owner), a.overlaps(b), "{a} {b}");
             }
             for subject in ["a", "b", "a.a", "a.b", "b.a", "a.b.a", "b.b.b", "a.b.b.a"] {
                 assert_eq!(
