@@ -584,7 +584,7 @@ class Client(Live):
 
     async def dead_letters(self, stream: str, name: str) -> list[DeadLetter]:
         """Lists the messages that reached `max_deliver` or were terminated with `term`."""
-        request = wire.ListDeadLettersRequest(namespace=self._namespace, stream=stream, name=name)
+        request = wire.ListDeadLettersRequest(namespace=self._namespace, stream=stream, name=name, max_messages=1_000)
         found: list[DeadLetter] = []
         while True:
             page = await self._connection.call(rpc.LIST_DEAD_LETTERS, request)
