@@ -80,6 +80,19 @@ async fn members_that_start_together_share_their_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn assignment_is_repeated_after_a_lost_response() {
+    let node = start().await;
+    node.api().await.create_simple("orders", 2).await;
+    let mut member = Member::new(&node, 0, "orders").await;
+    member.heartbeat().await;
+    // This is all that librdkafka sends after a time-out.
+    member.request.rebalance_timeout_ms = -1;
+    member.request.subscribed_topic_regex = None;
+    member.request.topic_partitions = None;
+    assert_eq!(member.heartbeat().await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn pattern_follows_new_and_removed_topics() {
     let node = start().await;
     let api = node.api().await;

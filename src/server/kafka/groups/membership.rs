@@ -336,7 +336,6 @@ impl Request<'_> {
             }))
         });
         let reconcile = |group: &mut Group| {
-            let before = group.record.members.get(&id).map(|member| member.assigned.clone());
             group.reconcile(caller, request.member_epoch, owned.as_ref(), |member| {
                 self.subscribe(member, caller, &request)
             })?;
@@ -353,15 +352,12 @@ impl Request<'_> {
             else {
                 return Ok(response.with_member_epoch(request.member_epoch));
             };
-            // After a lost response, a client sends all fields again.
-            let is_needed = request.member_epoch != member.epoch
-                || request.rebalance_timeout_ms >= 0
-                || before.as_ref() != Some(&member.assigned);
+            // Every response has the assignment, because librdkafka's next heartbeat does not show that it has lost one.
             let topics = by_topic(&member.assigned)
                 .map(|(id, indexes)| TopicPartitions::default().with_topic_id(id).with_partitions(indexes));
             Ok(response
                 .with_member_epoch(member.epoch)
-                .with_assignment(is_needed.then(|| Assignment::default().with_topic_partitions(topics.collect()))))
+                .with_assignment(Some(Assignment::default().with_topic_partitions(topics.collect()))))
         };
         let result = self.with_group(&request.group_id, JOIN, reconcile).await;
         let (code, message) = status(&result);
