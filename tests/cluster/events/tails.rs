@@ -93,3 +93,20 @@ async fn permanent_errors_have_an_error_status() {
         assert_eq!(http.get(&format!("{ORDERS}?{query}")).await.status, 400, "{query}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stopping_node_sends_the_current_id() {
+    let mut node = Node::start(Options::plain()).await;
+    run(&node, "stream create orders");
+    let path = format!("{ORDERS}?filter=orders.eu");
+    let mut source = Source::open(&http(&node), &path, "").await;
+    source.expect("caught_up").await;
+    run(&node, "pub orders.us skipped");
+    run(&node, "stream purge orders --yes");
+    node.term();
+    while source.next().await.is_some() {}
+    node.wait_exit().await;
+    node.restart().await;
+    let mut resumed = Source::open(&http(&node), &path, &source.last_id).await;
+    resumed.expect("caught_up").await;
+}

@@ -178,6 +178,7 @@ impl Session {
                 reader.skip_unmatched();
             }
             if *draining.borrow() {
+                self.send_last_cursor(output).await?;
                 return Err(self.go_away(reason::STOPPING, STOPPING));
             }
             if outdated.is_cancelled() {
@@ -295,15 +296,29 @@ impl Session {
                     time_us: self.handler.broker.clock().now_us(),
                     freshness: self.freshness(),
                 }),
-                // An empty batch carries the cursor, which advances even if the filters match nothing.
-                Format::Decoded => Out::Batch(v1::ReadBatch {
-                    cursor: self.cursor(),
-                    ..v1::ReadBatch::default()
-                }),
+                Format::Decoded => self.empty_batch(),
             };
             self.send_position(frame, output).await?;
         }
         self.last_sent = Instant::now();
+        Ok(())
+    }
+
+    /// Returns a batch that only carries the cursor, which advances even if the filters match nothing.
+    fn empty_batch(&self) -> Out {
+        Out::Batch(v1::ReadBatch {
+            cursor: self.cursor(),
+            ..v1::ReadBatch::default()
+        })
+    }
+
+    /// Sends the cursor of a decoded session that is about to end with an error. At an earlier cursor, the client would be
+    /// told of deleted messages that its filters have already passed.
+    async fn send_last_cursor(&mut self, output: &Output) -> Result<(), End> {
+        let is_confirmed = self.readers.iter().all(|(_, r)| !r.may_depend_on_unconfirmed());
+        if self.format == Format::Decoded && is_confirmed && output.has_capacity() {
+            self.send_position(self.empty_batch(), output).await?;
+        }
         Ok(())
     }
 
