@@ -91,7 +91,7 @@ enum StreamCommand {
         /// Stream name
         name: String,
     },
-    /// Make a restored queue stop waiting for its former copies, which deletes the acknowledged messages that it keeps
+    /// Make a restored queue or a successor stop waiting for former copies, which deletes the acknowledged messages that it keeps
     Release {
         /// Stream name
         name: String,
@@ -101,8 +101,8 @@ enum StreamCommand {
     },
     /// Move a stream's subjects to a new stream with the same settings and consumers, but other shards
     ///
-    /// With limits retention, the messages are copied first. Publishes fail briefly during the switch. Repeat the command to
-    /// resume it.
+    /// With limits retention, the messages are copied first. Publishes wait during the switch. If the command is interrupted,
+    /// repeat it.
     Successor(successor::SuccessorArgs),
     /// Remove a stream; `undelete` can restore it during a grace period
     #[command(visible_alias = "delete")]
@@ -358,6 +358,7 @@ impl StreamArgs {
                     ));
                 }
                 removal::warn_of_protection(&confirmed);
+                removal::warn_of_copies(&confirmed);
                 let mirror_of = announce_mirror(&client, &name).await;
                 confirm(yes, &removal_prompt(&format!("{mirror_of}stream {name}"), grace_us))?;
                 let stream = client.meaning(&confirmed).delete_stream(&name, grace_us).await?;

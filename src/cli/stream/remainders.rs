@@ -1,4 +1,4 @@
-//! Finds the messages that a stream would never receive if an edit removed one of its sources.
+//! Finds the messages that a stream would never receive if an edit replaced one of its sources by a successor.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use crate::client::{Client, ClientError};
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Describes the messages that are only in a source that an edit of `paths` removes, although that source has a successor.
+/// Describes the messages that may be only in a source that an edit of `paths` replaces.
 pub(crate) async fn omitted(
     client: &Client,
     wanted: &StreamSpec,
@@ -20,7 +20,11 @@ pub(crate) async fn omitted(
     }
     let stream = client.get_stream(&wanted.name).await?;
     let mut removed = stream.spec.unwrap_or_default().sources;
-    removed.retain(|source| !wanted.sources.contains(source));
+    // Only another stream of the same cluster can be a successor.
+    removed.retain(|source| {
+        let mut neighbours = wanted.sources.iter().filter(|other| other.cluster == source.cluster);
+        !wanted.sources.contains(source) && neighbours.any(|other| other.stream != source.stream)
+    });
     // The server rejects the edit of a stream that another cluster writes.
     if removed.is_empty() || !stream.written_in.is_empty() {
         return Ok(None);
@@ -29,14 +33,13 @@ pub(crate) async fn omitted(
     loop {
         for status in client.mirrors(Some(&wanted.name)).await?.sources {
             let source = status.source.unwrap_or_default();
-            if status.has_remainder && removed.contains(&source) {
+            let has_started = status.missing.is_some() || !status.problem.is_empty();
+            if has_started && status.has_remainder && removed.contains(&source) {
                 return Ok(Some(format!(
-                    "the uncopied backlog or scheduled messages of source {source}, which its successor does not have"
+                    "any uncopied backlog or scheduled messages of source {source}"
                 )));
             }
-            if status.missing.is_some() || !status.problem.is_empty() {
-                removed.retain(|other| *other != source);
-            }
+            removed.retain(|other| !has_started || *other != source);
         }
         match removed.first() {
             None => return Ok(None),

@@ -219,8 +219,7 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
     }
     if !stream.awaited_copies.is_empty() {
         let names = stream.awaited_copies.join(", ");
-        let text =
-            format!("{names} from before the restore, until the source is added again or `mainstem stream release`");
+        let text = format!("{names}, until the source is added or `mainstem stream release`");
         pairs.push(("retained for", text));
     }
     if !stream.retained_for.is_empty() {

@@ -1,7 +1,5 @@
 //! Moves subjects between an unfinished successor and its predecessor.
 
-use std::collections::BTreeSet;
-
 use mainstem_protocol::wire::topics::{is_retired, key_prefix_after, retired_subject};
 
 use super::streams::StreamAdmin;
@@ -30,13 +28,13 @@ fn with_subjects(stream: &StreamView, subjects: Vec<String>) -> v1::StreamSpec {
 fn inherited_holds(successor: &StreamView, predecessor: &StreamView) -> pb::SourceHolds {
     let mut holds = successor.holds.clone();
     holds.retain(|hold| !hold.is_awaited());
-    let mut names = BTreeSet::from_iter(predecessor.holds.iter().map(|hold| &hold.destination));
-    names.retain(|name| holds.iter().all(|hold| hold.destination != **name));
-    holds.extend((0..).zip(names).map(|(id, name)| pb::SourceHold {
-        id,
-        destination: name.clone(),
-        ..pb::SourceHold::default()
-    }));
+    let mut awaited = [predecessor.copied_by(), predecessor.awaited_copies()].concat();
+    for name in successor.copied_by() {
+        if let Some(at) = awaited.iter().position(|awaited| *awaited == name) {
+            awaited.remove(at);
+        }
+    }
+    holds.extend(pb::SourceHold::awaiting(awaited));
     pb::SourceHolds { holds }
 }
 

@@ -53,15 +53,13 @@ pub(super) fn deletes_on_ack(spec: &v1::StreamSpec) -> bool {
 /// The name of each hold's destination stream, by the hold's ID.
 type Wanted = BTreeMap<u64, String>;
 
-/// Returns the holds of a stream after `cluster` has declared the holds `wanted`, which replace the awaited ones of their
-/// destinations.
+/// Returns the holds of a stream after `cluster` has declared the holds `wanted`.
 fn holds_after(current: &[pb::SourceHold], cluster: &str, now_us: u64, wanted: &Wanted) -> Vec<pb::SourceHold> {
     let stays = |hold: &&pb::SourceHold| {
         hold.cluster != cluster || hold.placed_us.abs_diff(now_us) < HOLD_AGE_MIN_US || wanted.contains_key(&hold.id)
     };
     let mut holds: Vec<_> = current.iter().filter(stays).cloned().collect();
     for (&id, destination) in wanted.iter().take(HOLDS_MAX) {
-        holds.retain(|hold| !(hold.is_awaited() && hold.destination == *destination));
         if !holds.iter().any(|hold| hold.id == id && hold.cluster == cluster) {
             holds.push(pb::SourceHold {
                 id,
@@ -72,6 +70,17 @@ fn holds_after(current: &[pb::SourceHold], cluster: &str, now_us: u64, wanted: &
         }
     }
     holds
+}
+
+/// Lets each source that is not among the holds `before` take the place of one awaited hold of its destination.
+fn replace_awaited(holds: &mut Vec<pb::SourceHold>, before: &[pb::SourceHold], wanted: &Wanted) {
+    let is_new = |id: u64| before.iter().all(|hold| hold.id != id);
+    for (_, destination) in wanted.iter().take(HOLDS_MAX).filter(|(id, _)| is_new(**id)) {
+        let is_replaced = |hold: &pb::SourceHold| hold.is_awaited() && hold.destination == *destination;
+        if let Some(at) = holds.iter().rposition(is_replaced) {
+            holds.remove(at);
+        }
+    }
 }
 
 impl Gateway {
@@ -131,7 +140,11 @@ impl Gateway {
         }
         let (mut updates, mut is_exact) = (Vec::new(), true);
         for (stream, ids) in wanted.into_values() {
-            let holds = holds_after(&stream.holds, cluster, self.local.clock.now_us(), &ids);
+            let mut holds = holds_after(&stream.holds, cluster, self.local.clock.now_us(), &ids);
+            // A mirror has the awaited holds of its origin.
+            if stream.is_restoring() || stream.written_elsewhere().is_none() {
+                replace_awaited(&mut holds, &stream.holds, &ids);
+            }
             is_exact &= holds
                 .iter()
                 .all(|hold| hold.cluster != cluster || ids.contains_key(&hold.id));

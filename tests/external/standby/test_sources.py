@@ -126,7 +126,7 @@ def test_a_restored_queue_keeps_finished_jobs_for_its_former_copies(deployment, 
     us.run("stream rm abandoned --yes")
     us.run("gateway resume eu")
     eventually(lambda: us.payloads("archive") == [*JOBS, "new"])
-    eventually(lambda: re.search(r"retained for +abandoned from before", eu.run("stream info jobs")))
+    eventually(lambda: re.search(r"retained for +abandoned, until", eu.run("stream info jobs")))
     assert json.loads(eu.run("stream info jobs --format json"))["awaited_copies"] == ["abandoned"]
     assert "--yes" in eu.run("stream release jobs", succeeds=False)
     assert eu.payloads("jobs") == [*JOBS, "new"]

@@ -1,6 +1,7 @@
 """A successor has no side effects until it is live, and its publishers and copies notice only a delay."""
 
 import asyncio
+import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -171,6 +172,57 @@ def test_the_successor_of_a_queue_keeps_its_messages_for_the_copies(deployment):
     eu.run("stream edit archive --source next")
     eventually(lambda: eu.payloads("archive") == ["0", "1"])
     eventually(lambda: eu.client.stream("next").messages == 0)
+
+
+def test_the_successor_of_a_queue_waits_for_each_source(deployment):
+    eu, us = deployment.add("eu"), deployment.add("us")
+    eu.run("stream create events --retention interest")
+    eu.run("stream create archive")
+
+    def copy(*streams):
+        sources = [{"stream": stream, "filter": f"events.{index}"} for index, stream in enumerate(streams)]
+        eu.call("StreamService/UpdateStream", spec={"name": "archive", "sources": sources}, updateMask="sources")
+
+    copy("events", "events")
+    us.run("stream create archive --source eu:events")
+    eu.run("stream successor events next")
+    publish(eu, numbers(0, 3))
+    copy("next", "events")
+    eventually(lambda: stored(eu, "archive") == ["0"])
+    copy("next", "next")
+    eventually(lambda: stored(eu, "archive") == ["0", "1"])
+    assert "next keeps its acknowledged messages for archive" in eu.run("cluster health", succeeds=False)
+    assert "archive has not copied yet" in eu.run("stream rm next", succeeds=False)
+    us.run("stream edit archive --source eu:next --yes")
+    eventually(lambda: stored(us, "archive") == numbers(0, 3))
+    eventually(lambda: eu.client.stream("next").messages == 0)
+
+
+def test_the_successor_of_a_queue_still_waits_after_a_failover(regions):
+    eu, us = regions
+    eu.run("stream create events --retention work-queue")
+    eu.client.create_consumer("events", "workers")
+    eu.run("stream create archive --source events")
+    eu.run("stream successor events next")
+    publish(eu, ["0"])
+    for name in ("events", "archive", "next"):
+        us.wait_for_mirror(name)
+    us.run("region failover --from eu --yes")
+    assert json.loads(us.run("stream info next --format json"))["awaited_copies"] == ["archive"]
+    assert us.finish_jobs("next", "workers", 1) == ["0"]
+    us.run("stream edit archive --source next")
+    eventually(lambda: us.payloads("archive") == ["0"])
+    eventually(lambda: us.client.stream("next").messages == 0)
+
+
+def test_replacing_an_unreachable_queue_needs_confirmation(deployment):
+    eu, us = deployment.add("eu"), deployment.add("us")
+    eu.run("stream create events --retention interest")
+    us.run("stream create archive --source eu:events")
+    us.run("gateway pause eu")
+    publish(eu, ["0"])
+    eu.run("stream successor events next")
+    assert "uncopied backlog" in us.run("stream edit archive --source eu:next", succeeds=False)
 
 
 def test_a_successor_keeps_an_operators_edit_of_a_declared_setting(deployment):

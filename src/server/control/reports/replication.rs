@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use mainstem_protocol::wire::successor::predecessor_id;
+use mainstem_protocol::wire::successor::{is_unfinished, predecessor_id};
 use mainstem_protocol::wire::topics::is_retired;
 
 use super::NodeReports;
@@ -178,8 +178,25 @@ fn of_streams(view: &View, gathered: &NodeReports, streams: &[Arc<StreamView>]) 
             findings.push(Cause::Other.finding("", text, format!("`mainstem stream info {name}` shows the owner")));
         }
         findings.extend(of_switch(view, stream));
+        findings.extend(of_awaited_copy(stream));
     }
     findings
+}
+
+/// Reports a queue that keeps growing until another stream adds it as a source.
+fn of_awaited_copy(queue: &StreamView) -> Option<Finding> {
+    let copy = queue.awaited_copies().into_iter().next()?;
+    if queue.written_elsewhere().is_some() || is_unfinished(&queue.spec) {
+        return None;
+    }
+    let name = &queue.spec.name;
+    Some(Cause::Other.finding(
+        "",
+        format!("stream {name} keeps its acknowledged messages for {copy}, which has yet to add it as a source"),
+        format!(
+            "add the source with `mainstem stream edit {copy}`, or stop waiting with `mainstem stream release {name}`"
+        ),
+    ))
 }
 
 /// Reports an unfinished successor whose predecessor has given up its subjects. Neither accepts publishes.

@@ -5,6 +5,7 @@
 mod access;
 mod directory;
 mod feature_level;
+mod holds;
 mod mirrors;
 mod owners;
 mod republish;

@@ -3,8 +3,6 @@
 //!
 //! A setting without an owner belongs to the cluster, and is never paused. The owner `NAME/` is the linked cluster itself.
 
-use std::collections::BTreeSet;
-
 use mainstem_protocol::feature::Feature;
 
 use super::{StreamView, View};
@@ -253,14 +251,10 @@ impl View {
 
     /// Describes the state that a restored stream takes over besides its settings. See `BeginRestoreRequest.original`.
     pub fn describe_original(&self, stream: &StreamView) -> v1::Stream {
-        let destinations = |is_awaited: bool| {
-            let holds = stream.holds.iter().filter(|hold| hold.is_awaited() == is_awaited);
-            Vec::from_iter(BTreeSet::from_iter(holds.map(|hold| hold.destination.clone())))
-        };
         v1::Stream {
             owners: self.describe_owners(stream),
-            copied_by: destinations(false),
-            awaited_copies: destinations(true),
+            copied_by: stream.copied_by(),
+            awaited_copies: stream.awaited_copies(),
             declared_settings: stream.declaration.clone().unwrap_or_default().options,
             ..v1::Stream::default()
         }

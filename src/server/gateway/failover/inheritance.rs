@@ -1,5 +1,5 @@
-//! Gives a mirror the owners and the declaration of its origin, so that a promotion neither resumes a paused source nor hides
-//! a changed declaration.
+//! Gives a mirror the owners, the declaration and the awaited holds of its origin. A promotion then neither resumes a paused
+//! source, nor hides a changed declaration, nor deletes messages that a copy has yet to read.
 
 use crate::Gateway;
 use crate::control::view::StreamView;
@@ -13,6 +13,7 @@ impl Gateway {
         pb::Inheritance {
             owners: self.local.control.view().owners_for_mirrors(stream),
             declared_settings: stream.declaration.clone().unwrap_or_default().options,
+            awaited_copies: stream.awaited_copies(),
         }
     }
 
@@ -36,7 +37,13 @@ impl Gateway {
         };
         let is_changed = !declaration.options.is_empty() && mirror.declaration.as_ref() != Some(&declaration);
         let owners = theirs.owners.as_ref();
+        let holds = (mirror.awaited_copies() != theirs.awaited_copies).then(|| {
+            let declared = mirror.holds.iter().filter(|hold| !hold.is_awaited()).cloned();
+            let holds = declared.chain(pb::SourceHold::awaiting(theirs.awaited_copies.clone()));
+            pb::SourceHolds { holds: holds.collect() }
+        });
         let update = pb::UpdateStream {
+            holds,
             owners: owners.and_then(|owners| view.inherited_owners(&mirror, cluster, owners)),
             declaration: is_changed.then_some(declaration),
             ..pb::UpdateStream::default()

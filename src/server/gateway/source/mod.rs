@@ -597,10 +597,13 @@ impl Sources {
             // The backlog is unknown after an error.
             let missing =
                 (!progress.missing.is_empty() && progress.problem.is_empty()).then(|| progress.missing.values().sum());
-            let has_backlog = deletes_on_ack(&progress.source_spec) && missing != Some(0);
-            let has_remainder = is_retired && (has_backlog || progress.source_spec.allow_schedules);
+            let spec = &progress.source_spec;
+            let may_be_queue = deletes_on_ack(spec) || spec.name.is_empty();
+            let has_backlog = may_be_queue && !(is_retired && missing == Some(0));
+            // This cluster may not have heard of a remote source's successor yet.
+            let has_remainder = (is_retired || !task.is_local) && (has_backlog || spec.allow_schedules);
             let problem = match missing {
-                Some(0) if has_remainder => SourceError::RetiredWithSchedules.to_string(),
+                Some(0) if is_retired && spec.allow_schedules => SourceError::RetiredWithSchedules.to_string(),
                 Some(0) if is_retired => SourceError::Retired.to_string(),
                 Some(_) | None => progress.problem.clone(),
             };

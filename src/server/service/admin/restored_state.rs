@@ -1,9 +1,8 @@
 //! Gives a restored stream the state that its settings do not contain: its owners, its declaration and its holds.
 //!
-//! The streams that copied a queue may be restored later, or with their sources disabled. Each therefore gets a hold by its
-//! name, until it has the queue as a source again.
+//! The streams that copied a queue may be restored later, or with their sources disabled. Each of their sources therefore gets
+//! a hold by the stream's name, until it is added again.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mainstem_protocol::feature::Feature;
@@ -14,19 +13,6 @@ use crate::control::view::StreamView;
 use crate::wire::{internal as pb, v1};
 use crate::{RequestContext, ServiceError};
 
-/// Every log entry of a shard rewrites its holds.
-const AWAITED_MAX: usize = 256;
-
-fn awaited_holds(original: &v1::Stream) -> Vec<pb::SourceHold> {
-    let names = BTreeSet::from_iter(original.copied_by.iter().chain(&original.awaited_copies));
-    let hold = |(id, name): (u64, &String)| pb::SourceHold {
-        id,
-        destination: name.clone(),
-        ..pb::SourceHold::default()
-    };
-    (0..).zip(names).take(AWAITED_MAX).map(hold).collect()
-}
-
 impl StreamHandler {
     /// Takes over the state of `original`. `sources` includes those that the restore has disabled.
     pub(super) async fn restore_state(
@@ -35,7 +21,8 @@ impl StreamHandler {
         stream: &StreamView,
         (original, sources): (&v1::Stream, &[v1::StreamSource]),
     ) -> Result<(), ServiceError> {
-        let holds = awaited_holds(original);
+        let awaited = original.copied_by.iter().chain(&original.awaited_copies);
+        let holds = Vec::from_iter(pb::SourceHold::awaiting(awaited.cloned()));
         if !holds.is_empty() {
             self.resolver
                 .require(Feature::SourceRetention, "restoring a queue that other streams copy")?;
@@ -61,7 +48,7 @@ impl StreamHandler {
         Ok(self.control.streams().amend(stream, update, origin).await?)
     }
 
-    /// Ends the holds of the streams that have not returned since the restore.
+    /// Ends the awaited holds.
     pub(super) async fn release(
         &self,
         context: &RequestContext,
