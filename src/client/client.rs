@@ -66,6 +66,14 @@ impl Client {
         self
     }
 
+    /// Returns a client whose [`retry_for`](ClientConfig::retry_for) is at least `time`. It has its own connections.
+    pub fn with_retries_for(&self, time: std::time::Duration) -> Result<Self, ClientError> {
+        Ok(Client {
+            connection: self.connection.with_retries_for(time)?,
+            ..self.clone()
+        })
+    }
+
     /// Returns a client whose stream updates, deletions and purges are pinned to the ID of `stream`.
     ///
     /// These calls fail if the name refers to a different stream by the time they run.

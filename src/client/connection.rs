@@ -162,6 +162,20 @@ impl Connection {
         Ok(connection)
     }
 
+    /// Creates a connection to the same cluster that retries for at least `time`.
+    pub(crate) fn with_retries_for(&self, time: Duration) -> Result<Arc<Self>, ClientError> {
+        let mut config = self.config.clone();
+        config.retry_for = config.retry_for.max(time);
+        Self::build(
+            self.linked.clone(),
+            self.bearer.clone(),
+            config.bounded(),
+            self.certificates.lock().clone(),
+            None,
+            Arc::clone(&self.known_clusters),
+        )
+    }
+
     fn build(
         linked: Option<MetadataValue<Ascii>>,
         bearer: Option<Bearer>,

@@ -8,7 +8,7 @@ use mainstem::wire::v1;
 use crate::harness::kafka::{Connection, check, text};
 use crate::harness::{Node, Options, until};
 
-/// A member of a group with `group.protocol=consumer`, which accepts each assignment at once.
+/// A member of a group with `group.protocol=consumer`, which accepts each assignment immediately.
 struct Member {
     connection: Connection,
     request: ConsumerGroupHeartbeatRequest,

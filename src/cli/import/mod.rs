@@ -33,9 +33,16 @@ enum ImportCommand {
     Kafka(Box<kafka::KafkaArgs>),
 }
 
+/// An import survives an outage of this length, such as a leader election or a node restart.
+const OUTAGE_MAX: std::time::Duration = std::time::Duration::from_secs(60);
+
 impl ImportArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
-        let client = self.connect.client(globals)?;
+        let mut client = self.connect.client(globals)?;
+        // A wrong address still fails immediately.
+        if client.server_info().await.is_ok() {
+            client = client.with_retries_for(OUTAGE_MAX)?;
+        }
         match self.command {
             ImportCommand::Nats(args) => args.run(&client).await,
             ImportCommand::Kafka(args) => args.run(&client).await,

@@ -128,7 +128,7 @@ pub async fn run(
     // No import can change a finished stream, so this also detects the offsets that an overlapping run has stored.
     let last = source.groups(&partitions).await?;
     let verified = step::<_, ()>(copied, on_event, async |name, (transfer, copied)| {
-        transfer.verify_groups(&last).await?;
+        transfer.verify(&last).await?;
         Ok(Next::Done(if copied == Copied::Earlier {
             Outcome::AlreadyImported
         } else {

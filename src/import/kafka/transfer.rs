@@ -227,8 +227,7 @@ impl<'a> Transfer<'a> {
         if current != self.described {
             return Err(Error::InUse("its settings have changed during the import".to_owned()));
         }
-        let mut current = self.current_offsets().await?.into_iter().zip(&self.offsets);
-        if let Some(partition) = current.position(|(now, before)| now.end != before.end) {
+        if let Some(partition) = self.changed_partition().await? {
             return Err(Error::InUse(format!("partition {partition} is receiving records")));
         }
         let expected = self.offsets.iter().map(|at| RestoredShard {
@@ -239,8 +238,18 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Fails if a group still uses the topic in the source, or has committed an offset there that the finished stream is missing.
-    pub async fn verify_groups(&self, groups: &Groups) -> Result<(), Error> {
+    /// Returns a partition that has received records since this run began.
+    async fn changed_partition(&self) -> Result<Option<usize>, Error> {
+        let mut current = self.current_offsets().await?.into_iter().zip(&self.offsets);
+        Ok(current.position(|(now, before)| now.end != before.end))
+    }
+
+    /// Fails if a group still uses the topic in the source, or if the source has records or commits that the finished stream is
+    /// missing.
+    pub async fn verify(&self, groups: &Groups) -> Result<(), Error> {
+        if self.changed_partition().await?.is_some() {
+            return Err(Error::AlreadyFinished);
+        }
         if let Some(user) = groups.user(&self.topic.name) {
             return Err(Error::GroupDiffers(format!("{user} in Kafka")));
         }

@@ -4,6 +4,7 @@ import os
 import ssl
 import struct
 import subprocess
+import threading
 import time
 
 import pytest
@@ -174,6 +175,36 @@ def test_an_import_that_has_stored_outdated_offsets_fails(node, source, topic):
     source.handlers[METADATA] = commit_before_the_finish
     code, output = run(node, source, topic)
     assert code != 0 and "offset 9 of partition 0 in Kafka, but 3 here" in output
+
+
+def test_a_record_that_arrives_while_other_topics_finish_fails_the_import(node, source, topic):
+    create(config(source), topic)
+
+    def produce_after_the_finish(_):
+        if source.requests[LIST_GROUPS] == 3:
+            produce(config(source), topic, ["late"])
+
+    source.handlers[LIST_GROUPS] = produce_after_the_finish
+    code, output = run(node, source, topic)
+    assert code != 0 and "received records since the import finished" in output
+
+
+def test_an_import_survives_a_restart_of_the_node(source, topic, tmp_path):
+    create(config(source), topic)
+    produce(config(source), topic, ["v"])
+    with listener(tmp_path) as node:
+        restart = threading.Timer(2, node.start)
+
+        def stop_the_node(_):
+            if source.requests[LIST_GROUPS] == 2:
+                node.kill()
+                restart.start()
+
+        source.handlers[LIST_GROUPS] = stop_the_node
+        code, output = run(node, source, topic)
+        restart.join()
+        assert code == 0, output
+        assert ends(node, topic) == (0, 1)
 
 
 @pytest.mark.parametrize("version", [3, 9])

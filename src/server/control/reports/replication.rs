@@ -199,7 +199,7 @@ fn of_awaited_copy(queue: &StreamView) -> Option<Finding> {
     ))
 }
 
-/// Reports an unfinished successor whose predecessor has given up its subjects. Neither accepts publishes.
+/// Reports an unfinished successor whose predecessor no longer has its subjects. Neither accepts publishes.
 fn of_switch(view: &View, successor: &StreamView) -> Option<Finding> {
     let predecessor = view.stream_by_id(StreamId::parse(predecessor_id(&successor.spec)?)?)?;
     if successor.written_elsewhere().is_some() || !is_retired(&predecessor.spec) {

@@ -600,7 +600,7 @@ impl Sources {
             let spec = &progress.source_spec;
             let may_be_queue = deletes_on_ack(spec) || spec.name.is_empty();
             let has_backlog = may_be_queue && !(is_retired && missing == Some(0));
-            // This cluster may not have heard of a remote source's successor yet.
+            // This cluster may not know yet that a remote source has a successor.
             let has_remainder = (is_retired || !task.is_local) && (has_backlog || spec.allow_schedules);
             let problem = match missing {
                 Some(0) if is_retired && spec.allow_schedules => SourceError::RetiredWithSchedules.to_string(),
