@@ -11,6 +11,7 @@ pub mod consumer_spec;
 pub mod counterpart;
 pub mod declaration;
 pub mod fencing;
+pub mod holds;
 pub mod jetstream;
 pub mod kafka;
 pub mod outline;

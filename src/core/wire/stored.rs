@@ -22,27 +22,6 @@ impl pb::ShardConfig {
     }
 }
 
-impl pb::SourceHold {
-    /// Every log entry of a shard rewrites its holds.
-    const AWAITED_MAX: u64 = 256;
-
-    /// Returns one awaited hold for each entry of `destinations`.
-    pub fn awaiting(destinations: impl IntoIterator<Item = String>) -> impl Iterator<Item = Self> {
-        let hold = |(id, destination)| Self {
-            id,
-            destination,
-            ..Self::default()
-        };
-        (0..Self::AWAITED_MAX).zip(destinations).map(hold)
-    }
-
-    /// Returns whether the hold stands in for a source that read the stream before its restore, or that reads its
-    /// predecessor.
-    pub fn is_awaited(&self) -> bool {
-        self.cluster.is_empty()
-    }
-}
-
 impl pb::MirroredBatch {
     /// `deleted` has the offsets of the deleted messages.
     pub fn new(batch: StoredBatch, deleted: Vec<u32>) -> Self {

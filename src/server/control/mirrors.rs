@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
+
 use super::streams::{StreamAdmin, stream_of};
 use super::view::StreamView;
 use super::{AdminError, Origin, unexpected_response};
@@ -11,7 +13,7 @@ use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::StreamId;
 use crate::wire::internal as pb;
 use crate::wire::options::{self, Mirroring, STREAM};
-use crate::wire::v1;
+use crate::wire::{holds, v1};
 use pb::meta_command::Op;
 
 /// Maximum number of attempts to change a stream's failover state when its catalog record changes concurrently.
@@ -42,21 +44,27 @@ pub(crate) fn localize_source(source: &v1::StreamSource, (other, own): (&str, &s
 }
 
 impl StreamAdmin {
-    /// Creates a mirror of another cluster's stream and waits until its shards exist. `spec` must be normalised. The
+    /// Creates a mirror of another cluster's stream `original` and waits until its shards exist. `spec` must be normalised. The
     /// returned `bool` is true if the mirror already existed.
     #[boxed]
     pub async fn create_mirror(
         &self,
         mut spec: v1::StreamSpec,
-        stream_id: String,
+        original: &v1::Stream,
         mut copy: pb::StreamCopy,
         origin: Origin,
     ) -> Result<(Arc<StreamView>, bool), AdminError> {
         let inherited = self.inherit_options(&mut spec, None);
         copy.first_origin = copy.cluster.clone();
         let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
+        // The mirror of a queue may be promoted before any source has been declared to it.
+        let mut expected = [&original.copied_by[..], &original.awaited_copies].concat();
+        if !Feature::SourceRetention.is_active(self.local.view.feature_level()) {
+            expected.clear();
+        }
         let create = pb::CreateStream {
-            stream_id,
+            stream_id: original.stream_id.clone(),
+            holds: holds::awaiting(&[], expected),
             spec: Some(spec),
             copy: Some(copy),
             inherited,

@@ -6,7 +6,7 @@ use super::streams::StreamAdmin;
 use super::view::StreamView;
 use super::{AdminError, Origin};
 use crate::base::boxed;
-use crate::wire::{internal as pb, v1};
+use crate::wire::{holds, internal as pb, v1};
 
 /// The stream that has the subjects after an exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,20 +22,6 @@ fn with_subjects(stream: &StreamView, subjects: Vec<String>) -> v1::StreamSpec {
     };
     spec.key_prefix = key_prefix_after(&stream.spec, &spec);
     spec
-}
-
-/// Returns holds that keep the successor's messages until the streams that copy the predecessor have it as a source.
-fn inherited_holds(successor: &StreamView, predecessor: &StreamView) -> pb::SourceHolds {
-    let mut holds = successor.holds.clone();
-    holds.retain(|hold| !hold.is_awaited());
-    let mut awaited = [predecessor.copied_by(), predecessor.awaited_copies()].concat();
-    for name in successor.copied_by() {
-        if let Some(at) = awaited.iter().position(|awaited| *awaited == name) {
-            awaited.remove(at);
-        }
-    }
-    holds.extend(pb::SourceHold::awaiting(awaited));
-    pb::SourceHolds { holds }
 }
 
 impl StreamAdmin {
@@ -76,10 +62,11 @@ impl StreamAdmin {
             specs.reverse();
         }
         let [of_successor, of_predecessor] = specs;
+        let holds = holds::awaiting(&successor.holds, holds::expected(&predecessor.holds));
         let update = pb::UpdateStream {
             spec: Some(of_successor),
             declaration: predecessor.declaration.clone(),
-            holds: Some(inherited_holds(successor, predecessor)),
+            holds: Some(pb::SourceHolds { holds }),
             predecessor: Some(pb::PredecessorUpdate {
                 stream_id: predecessor.id.to_string(),
                 base_revision: predecessor.revision.get(),

@@ -21,6 +21,7 @@ use crate::control::view::StreamView;
 use crate::in_flight::InFlightCalls;
 use crate::local::is_shared;
 use crate::model::StreamId;
+use crate::wire::holds::{Wanted, after_declaration};
 use crate::wire::{internal as pb, v1};
 
 /// Interval at which the catalog leader compares the sources with its last declarations.
@@ -30,11 +31,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// The same for an empty declaration, which a delayed earlier one may have overtaken.
 const EMPTY_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 const DECLARATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for which a new hold cannot end. Two nodes declare concurrently, so a list that predates the source can arrive later.
-const HOLD_AGE_MIN_US: u64 = 10_000_000;
 const CONCURRENT_UPDATES_MAX: usize = 16;
-/// Maximum number of holds that one cluster has on a stream. Every log entry of a shard rewrites them.
-const HOLDS_MAX: usize = 256;
 
 /// Returns the ID of the hold for a source of the stream `destination`. It omits the source's cluster, which each copy of
 /// the destination names differently.
@@ -47,39 +44,6 @@ pub(super) fn deletes_on_ack(spec: &v1::StreamSpec) -> bool {
     match spec.retention() {
         v1::RetentionPolicy::Interest | v1::RetentionPolicy::WorkQueue => true,
         v1::RetentionPolicy::Unspecified | v1::RetentionPolicy::Limits => false,
-    }
-}
-
-/// The name of each hold's destination stream, by the hold's ID.
-type Wanted = BTreeMap<u64, String>;
-
-/// Returns the holds of a stream after `cluster` has declared the holds `wanted`.
-fn holds_after(current: &[pb::SourceHold], cluster: &str, now_us: u64, wanted: &Wanted) -> Vec<pb::SourceHold> {
-    let stays = |hold: &&pb::SourceHold| {
-        hold.cluster != cluster || hold.placed_us.abs_diff(now_us) < HOLD_AGE_MIN_US || wanted.contains_key(&hold.id)
-    };
-    let mut holds: Vec<_> = current.iter().filter(stays).cloned().collect();
-    for (&id, destination) in wanted.iter().take(HOLDS_MAX) {
-        if !holds.iter().any(|hold| hold.id == id && hold.cluster == cluster) {
-            holds.push(pb::SourceHold {
-                id,
-                cluster: cluster.to_owned(),
-                placed_us: now_us,
-                destination: destination.clone(),
-            });
-        }
-    }
-    holds
-}
-
-/// Lets each source that is not among the holds `before` take the place of one awaited hold of its destination.
-fn replace_awaited(holds: &mut Vec<pb::SourceHold>, before: &[pb::SourceHold], wanted: &Wanted) {
-    let is_new = |id: u64| before.iter().all(|hold| hold.id != id);
-    for (_, destination) in wanted.iter().take(HOLDS_MAX).filter(|(id, _)| is_new(**id)) {
-        let is_replaced = |hold: &pb::SourceHold| hold.is_awaited() && hold.destination == *destination;
-        if let Some(at) = holds.iter().rposition(is_replaced) {
-            holds.remove(at);
-        }
     }
 }
 
@@ -101,17 +65,28 @@ impl Gateway {
             for source in crate::source::read_separately(&stream) {
                 declared.sources.push(pb::DeclaredSource {
                     id: hold_id(stream.id, source),
-                    cluster: match source.cluster.as_str() {
-                        "" => self.local.cluster_name.clone(),
-                        cluster => cluster.to_owned(),
-                    },
+                    cluster: self.writer_of(&stream, source),
                     namespace: stream.spec.namespace.clone(),
                     stream: source.stream.clone(),
-                    destination: stream.spec.name.clone(),
+                    destination: match stream.written_elsewhere() {
+                        Some(_) => String::new(),
+                        None => stream.spec.name.clone(),
+                    },
                 });
             }
         }
         declared
+    }
+
+    /// Returns the cluster that a source names. If that is this one and it has only a mirror, returns the mirror's origin.
+    fn writer_of(&self, stream: &StreamView, source: &v1::StreamSource) -> String {
+        let own = &self.local.cluster_name;
+        if !source.cluster.is_empty() && source.cluster != *own {
+            return source.cluster.clone();
+        }
+        let local = self.local.control.view().stream(&stream.spec.namespace, &source.stream);
+        let origin = local.as_ref().and_then(|local| local.lags_behind());
+        origin.filter(|origin| !origin.is_empty()).unwrap_or(own).to_owned()
     }
 
     /// Returns the local copy of a declared source, if its acks delete messages.
@@ -140,11 +115,7 @@ impl Gateway {
         }
         let (mut updates, mut is_exact) = (Vec::new(), true);
         for (stream, ids) in wanted.into_values() {
-            let mut holds = holds_after(&stream.holds, cluster, self.local.clock.now_us(), &ids);
-            // A mirror has the awaited holds of its origin.
-            if stream.is_restoring() || stream.written_elsewhere().is_none() {
-                replace_awaited(&mut holds, &stream.holds, &ids);
-            }
+            let holds = after_declaration(&stream.holds, cluster, self.local.clock.now_us(), &ids);
             is_exact &= holds
                 .iter()
                 .all(|hold| hold.cluster != cluster || ids.contains_key(&hold.id));
@@ -195,8 +166,8 @@ impl Gateway {
     /// Places the holds that a new or edited stream needs, without waiting for the catalog leader to do so.
     pub(super) async fn declare_sources_of(&self, stream: &StreamView) {
         let own = self.local.cluster_name.as_str();
-        let sources = stream.spec.sources.iter().map(|source| source.cluster.as_str());
-        let mut clusters: BTreeSet<&str> = sources.map(|name| if name.is_empty() { own } else { name }).collect();
+        let writers = Vec::from_iter(stream.spec.sources.iter().map(|source| self.writer_of(stream, source)));
+        let mut clusters = BTreeSet::from_iter(writers.iter().map(String::as_str));
         if deletes_on_ack(&stream.spec) {
             clusters.insert(own);
         }
@@ -259,20 +230,5 @@ impl Gateway {
             }
             calls.drive_until(sleep(POLL_INTERVAL)).await;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_later_declaration_of_the_same_cluster_ends_a_hold() {
-        let (later, wanted) = (7 + HOLD_AGE_MIN_US, Wanted::from([(1, "archive".to_owned())]));
-        let held = holds_after(&[], "us", 7, &wanted);
-        assert_eq!(holds_after(&held, "us", later, &wanted), held);
-        assert_eq!(holds_after(&held, "us", later - 1, &Wanted::new()), held);
-        assert_eq!(holds_after(&held, "ap", later, &Wanted::new()), held);
-        assert_eq!(holds_after(&held, "us", later, &Wanted::new()), []);
     }
 }

@@ -222,7 +222,7 @@ impl Policies {
         let (namespace, name) = (key.0.as_str(), key.1.as_str());
         let origin = self.links.describe(cluster, namespace, name).await?;
         self.links.may_follow(cluster, &origin.stream_id).await?;
-        let theirs = origin.spec.ok_or(CallError::MissingStream)?;
+        let theirs = origin.spec.clone().ok_or(CallError::MissingStream)?;
         // Read the stream before the policy, which records the stream's removal in the same catalog entry.
         let view = self.local.control.view();
         let local = view.stream(namespace, name);
@@ -247,9 +247,7 @@ impl Policies {
             cluster: cluster.to_owned(),
             ..pb::StreamCopy::default()
         };
-        streams
-            .create_mirror(wanted, origin.stream_id, copy, Origin::default())
-            .await?;
+        streams.create_mirror(wanted, &origin, copy, Origin::default()).await?;
         tracing::info!(cluster, namespace, stream = name, "the region policy created a mirror");
         Ok(())
     }

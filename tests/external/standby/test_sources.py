@@ -143,3 +143,17 @@ def test_a_copied_message_does_not_cancel_a_schedule(deployment):
     eu.client.publish("jobs.timer", "tick", delay=2, target="jobs.ticks")
     eu.client.publish("events.a", "copied")
     eventually(lambda: sorted(eu.payloads("jobs")) == ["copied", "tick"] and eu.client.subjects("jobs", "jobs.ticks"))
+
+
+def test_a_queue_keeps_its_jobs_for_a_stream_that_copies_its_mirror(deployment):
+    eu, us = deployment.add("eu"), deployment.add("us")
+    eu.client.create_stream("jobs", retention="work-queue")
+    eu.client.create_consumer("jobs", "workers")
+    us.run("mirror create jobs --from eu")
+    us.run("stream create archive --source jobs")
+    us.run("gateway pause eu")
+    publish(eu, "jobs")
+    assert eu.finish_jobs("jobs", "workers", len(JOBS)) == JOBS
+    us.run("gateway resume eu")
+    eventually(lambda: us.payloads("archive") == JOBS)
+    eventually(lambda: is_empty(eu, "jobs"))

@@ -189,6 +189,7 @@ def test_the_successor_of_a_queue_waits_for_each_source(deployment):
     publish(eu, numbers(0, 3))
     copy("next", "events")
     eventually(lambda: stored(eu, "archive") == ["0"])
+    assert list(eu.client.stream("next").proto.awaited_copies) == ["archive", "archive"]
     copy("next", "next")
     eventually(lambda: stored(eu, "archive") == ["0", "1"])
     assert "next keeps its acknowledged messages for archive" in eu.run("cluster health", succeeds=False)
@@ -213,6 +214,15 @@ def test_the_successor_of_a_queue_still_waits_after_a_failover(regions):
     us.run("stream edit archive --source next")
     eventually(lambda: us.payloads("archive") == ["0"])
     eventually(lambda: us.client.stream("next").messages == 0)
+
+
+def test_a_new_mirror_of_a_successor_waits_from_the_start(deployment):
+    eu, us = deployment.add("eu"), deployment.add("us")
+    eu.run("stream create events --retention interest")
+    eu.run("stream create archive --source events")
+    eu.run("stream successor events next")
+    us.run("mirror create next --from eu")
+    assert list(us.client.stream("next").proto.awaited_copies) == ["archive"]
 
 
 def test_replacing_an_unreachable_queue_needs_confirmation(deployment):

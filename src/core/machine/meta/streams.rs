@@ -128,6 +128,7 @@ impl MetaMachine {
                 inherited: create.inherited.clone(),
                 declaration: create.declaration.clone(),
                 owners: create.owners.clone(),
+                holds: create.holds.clone(),
                 shared_with: self.cluster.shared_with(create.copy.as_ref()),
                 ..pb::StreamRecord::default()
             },

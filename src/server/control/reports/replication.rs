@@ -11,7 +11,7 @@ use super::NodeReports;
 use crate::model::StreamId;
 use crate::view::{StreamView, View};
 use crate::wire::internal::{CopyRole, PolicyFailure, PolicyFailureCause};
-use crate::wire::v1;
+use crate::wire::{holds, v1};
 
 /// The kinds of findings, most urgent first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -185,7 +185,7 @@ fn of_streams(view: &View, gathered: &NodeReports, streams: &[Arc<StreamView>]) 
 
 /// Reports a queue that keeps growing until another stream adds it as a source.
 fn of_awaited_copy(queue: &StreamView) -> Option<Finding> {
-    let copy = queue.awaited_copies().into_iter().next()?;
+    let copy = holds::awaited_copies(&queue.holds).into_iter().next()?;
     if queue.written_elsewhere().is_some() || is_unfinished(&queue.spec) {
         return None;
     }

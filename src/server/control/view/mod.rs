@@ -5,7 +5,6 @@
 mod access;
 mod directory;
 mod feature_level;
-mod holds;
 mod mirrors;
 mod owners;
 mod republish;

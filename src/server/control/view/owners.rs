@@ -10,6 +10,7 @@ use crate::machine::meta::{AccessView, Resource, Route};
 use crate::model::access::{ANONYMOUS, split_user_name};
 use crate::model::subject::Filter;
 use crate::model::transform::is_function;
+use crate::wire::holds;
 use crate::wire::v1::{AccessMode, Action};
 use crate::wire::{internal as pb, jetstream, v1};
 
@@ -253,8 +254,8 @@ impl View {
     pub fn describe_original(&self, stream: &StreamView) -> v1::Stream {
         v1::Stream {
             owners: self.describe_owners(stream),
-            copied_by: stream.copied_by(),
-            awaited_copies: stream.awaited_copies(),
+            copied_by: holds::copied_by(&stream.holds),
+            awaited_copies: holds::awaited_copies(&stream.holds),
             declared_settings: stream.declaration.clone().unwrap_or_default().options,
             ..v1::Stream::default()
         }

@@ -5,7 +5,7 @@ use crate::Gateway;
 use crate::control::view::StreamView;
 use crate::control::{AdminError, Origin};
 use crate::model::StreamId;
-use crate::wire::internal as pb;
+use crate::wire::{holds, internal as pb};
 
 impl Gateway {
     /// Returns the state that the mirrors of a stream take over.
@@ -13,7 +13,7 @@ impl Gateway {
         pb::Inheritance {
             owners: self.local.control.view().owners_for_mirrors(stream),
             declared_settings: stream.declaration.clone().unwrap_or_default().options,
-            awaited_copies: stream.awaited_copies(),
+            expected_sources: holds::expected(&stream.holds),
         }
     }
 
@@ -37,13 +37,9 @@ impl Gateway {
         };
         let is_changed = !declaration.options.is_empty() && mirror.declaration.as_ref() != Some(&declaration);
         let owners = theirs.owners.as_ref();
-        let holds = (mirror.awaited_copies() != theirs.awaited_copies).then(|| {
-            let declared = mirror.holds.iter().filter(|hold| !hold.is_awaited()).cloned();
-            let holds = declared.chain(pb::SourceHold::awaiting(theirs.awaited_copies.clone()));
-            pb::SourceHolds { holds: holds.collect() }
-        });
+        let holds = holds::awaiting(&mirror.holds, theirs.expected_sources.clone());
         let update = pb::UpdateStream {
-            holds,
+            holds: (holds != mirror.holds).then_some(pb::SourceHolds { holds }),
             owners: owners.and_then(|owners| view.inherited_owners(&mirror, cluster, owners)),
             declaration: is_changed.then_some(declaration),
             ..pb::UpdateStream::default()

@@ -94,7 +94,7 @@ impl MirrorHandler {
                 request.name, request.cluster
             ))
         })?;
-        let Some(wanted) = origin.spec else {
+        let Some(wanted) = origin.spec.clone() else {
             return Err(failed(format!(
                 "cluster {:?} did not return the stream's settings",
                 request.cluster
@@ -121,7 +121,7 @@ impl MirrorHandler {
         let created = self
             .control
             .streams()
-            .create_mirror(wanted, origin.stream_id, copy, context.origin(request_id));
+            .create_mirror(wanted, &origin, copy, context.origin(request_id));
         let (mut stream, existed) = created.await.map_err(|error| redact(context, namespace, error))?;
         if existed {
             let follow = |own: &pb::StreamCopy| failover::follow(own, &request.cluster);

@@ -10,7 +10,7 @@ use mainstem_protocol::feature::Feature;
 use super::streams::StreamHandler;
 use crate::control::Origin;
 use crate::control::view::StreamView;
-use crate::wire::{internal as pb, v1};
+use crate::wire::{holds, internal as pb, v1};
 use crate::{RequestContext, ServiceError};
 
 impl StreamHandler {
@@ -21,8 +21,7 @@ impl StreamHandler {
         stream: &StreamView,
         (original, sources): (&v1::Stream, &[v1::StreamSource]),
     ) -> Result<(), ServiceError> {
-        let awaited = original.copied_by.iter().chain(&original.awaited_copies);
-        let holds = Vec::from_iter(pb::SourceHold::awaiting(awaited.cloned()));
+        let holds = holds::awaiting(&[], [&original.copied_by[..], &original.awaited_copies].concat());
         if !holds.is_empty() {
             self.resolver
                 .require(Feature::SourceRetention, "restoring a queue that other streams copy")?;

@@ -177,6 +177,7 @@ impl MetaMachine {
                     ended_replicas: ensure.ended_replicas.clone(),
                     copy: None,
                     owners: None,
+                    holds: Vec::new(),
                 };
                 self.create_stream(sink, time_us, &create)
             }

@@ -1,0 +1,205 @@
+//! The rule by which a queue keeps its acknowledged messages for the streams that copy it.
+//!
+//! A *declared* hold belongs to a source that exists. It has the name of its stream only while that stream's writer declares
+//! it. An *awaited* hold stands in for a source that a restored queue, a successor or a mirror expects. The awaited holds of a
+//! name end together, once that many sources of streams with the name are declared at the same time. The rule depends only on
+//! the current holds, so neither the order nor the repetition of declarations matters.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::internal::v1::SourceHold;
+
+/// Time for which a new hold cannot end. Two nodes declare concurrently, so a list that predates the source can arrive later.
+const AGE_MIN_US: u64 = 10_000_000;
+/// Maximum number of awaited holds, and of each cluster's holds. Every log entry of a shard rewrites them.
+const HOLDS_MAX: usize = 256;
+
+/// The holds that one cluster wants, by ID. The value is the name of the copying stream, or empty if that is a mirror.
+pub type Wanted = BTreeMap<u64, String>;
+
+impl SourceHold {
+    /// Returns whether the hold stands in for a source that has not been declared.
+    pub fn is_awaited(&self) -> bool {
+        self.cluster.is_empty()
+    }
+}
+
+/// Returns the sorted names of the streams that copy the queue, once for each of their sources.
+pub fn copied_by(holds: &[SourceHold]) -> Vec<String> {
+    let named = holds
+        .iter()
+        .filter(|hold| !hold.is_awaited() && !hold.destination.is_empty());
+    // After a failover, the former writer's hold has the same ID.
+    let sources = BTreeSet::from_iter(named.map(|hold| (&hold.destination, hold.id)));
+    sources.into_iter().map(|(name, _)| name.clone()).collect()
+}
+
+/// Returns the sorted names of the awaited streams, once for each source that they have yet to add.
+pub fn awaited_copies(holds: &[SourceHold]) -> Vec<String> {
+    let awaited = holds.iter().filter(|hold| hold.is_awaited());
+    let mut missing = Vec::from_iter(awaited.map(|hold| hold.destination.clone()));
+    missing.sort();
+    for name in copied_by(holds) {
+        if let Ok(at) = missing.binary_search(&name) {
+            missing.remove(at);
+        }
+    }
+    missing
+}
+
+/// Returns the sources that another copy of the queue must await.
+pub fn expected(holds: &[SourceHold]) -> Vec<String> {
+    [copied_by(holds), awaited_copies(holds)].concat()
+}
+
+/// Returns `holds` with awaited holds for the sources `expected`, instead of the current ones.
+pub fn awaiting(holds: &[SourceHold], mut expected: Vec<String>) -> Vec<SourceHold> {
+    expected.sort();
+    let awaited = (0..).zip(expected).take(HOLDS_MAX).map(|(id, destination)| SourceHold {
+        id,
+        destination,
+        ..SourceHold::default()
+    });
+    let declared = holds.iter().filter(|hold| !hold.is_awaited()).cloned();
+    without_satisfied(declared.chain(awaited).collect())
+}
+
+/// Returns the holds after `cluster` has declared the holds `wanted`.
+pub fn after_declaration(current: &[SourceHold], cluster: &str, now_us: u64, wanted: &Wanted) -> Vec<SourceHold> {
+    let mut holds = current.to_vec();
+    holds.retain_mut(|hold| {
+        if hold.cluster != cluster {
+            return true;
+        }
+        hold.destination = wanted.get(&hold.id).cloned().unwrap_or_default();
+        wanted.contains_key(&hold.id) || hold.placed_us.abs_diff(now_us) < AGE_MIN_US
+    });
+    for (&id, destination) in wanted.iter().take(HOLDS_MAX) {
+        if !holds.iter().any(|hold| hold.id == id && hold.cluster == cluster) {
+            holds.push(SourceHold {
+                id,
+                cluster: cluster.to_owned(),
+                placed_us: now_us,
+                destination: destination.clone(),
+            });
+        }
+    }
+    without_satisfied(holds)
+}
+
+fn without_satisfied(mut holds: Vec<SourceHold>) -> Vec<SourceHold> {
+    let missing = awaited_copies(&holds);
+    holds.retain(|hold| !hold.is_awaited() || missing.contains(&hold.destination));
+    holds
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NAME: &str = "archive";
+
+    #[test]
+    fn only_a_later_declaration_of_the_same_cluster_ends_a_hold() {
+        let (later, wanted) = (7 + AGE_MIN_US, Wanted::from([(1, NAME.to_owned())]));
+        let held = after_declaration(&[], "us", 7, &wanted);
+        assert_eq!(after_declaration(&held, "us", later, &wanted), held);
+        assert_eq!(after_declaration(&held, "us", later - 1, &Wanted::new()).len(), 1);
+        assert_eq!(after_declaration(&held, "ap", later, &Wanted::new()), held);
+        assert_eq!(after_declaration(&held, "us", later, &Wanted::new()), []);
+    }
+
+    #[derive(Debug, Clone, Copy)]
+    enum Event {
+        /// Adds, removes or edits the source with this index. An edit changes its ID.
+        Add(usize),
+        Remove(usize),
+        Edit(usize),
+        /// The mirror of the copying stream in a third cluster declares the sources that it last saw, and an orphaned one.
+        Mirror,
+        Wait,
+        /// The queue is replaced by a restore, a successor or a promoted mirror.
+        Copy,
+    }
+
+    /// A queue that expects two sources of streams with the same name.
+    #[derive(Clone)]
+    struct World {
+        holds: Vec<SourceHold>,
+        /// The cluster of each source, and its ID while it exists.
+        sources: [(&'static str, Option<u64>); 2],
+        /// The number of sources that must exist at the same time before the queue may stop waiting.
+        awaited: usize,
+        now_us: u64,
+        history: Vec<Event>,
+    }
+
+    impl World {
+        fn declare(&mut self, cluster: &str) {
+            let own = self.sources.iter().filter(|source| source.0 == cluster);
+            let wanted = own.filter_map(|source| Some((source.1?, NAME.to_owned())));
+            self.holds = after_declaration(&self.holds, cluster, self.now_us, &wanted.collect());
+        }
+
+        fn existing(&self) -> usize {
+            self.sources.iter().filter(|source| source.1.is_some()).count()
+        }
+
+        fn apply(&mut self, event: Event) {
+            self.history.push(event);
+            let new_id = 1_000 + self.history.len() as u64;
+            match event {
+                Event::Add(at) => _ = self.sources[at].1.get_or_insert(new_id),
+                Event::Remove(at) => self.sources[at].1 = None,
+                Event::Edit(at) => self.sources[at].1 = self.sources[at].1.and(Some(new_id)),
+                Event::Mirror => {
+                    let ids = self.sources.iter().filter_map(|source| source.1).chain([999]);
+                    let wanted = ids.map(|id| (id, String::new())).collect();
+                    self.holds = after_declaration(&self.holds, "ap", self.now_us, &wanted);
+                }
+                Event::Wait => self.now_us += AGE_MIN_US,
+                Event::Copy => {
+                    self.awaited = self.awaited.max(self.existing());
+                    self.sources = self.sources.map(|(cluster, _)| (cluster, None));
+                    self.holds = awaiting(&[], expected(&self.holds));
+                }
+            }
+            self.declare("eu");
+            self.declare("us");
+            if self.existing() >= self.awaited {
+                self.awaited = 0;
+            }
+        }
+
+        fn check(&self, depth: usize) {
+            let is_waiting = self.holds.iter().any(SourceHold::is_awaited);
+            assert_eq!(is_waiting, self.awaited > 0, "{:?}", self.history);
+            let missing = self.awaited.saturating_sub(self.existing());
+            assert_eq!(awaited_copies(&self.holds).len(), missing, "{:?}", self.history);
+            for id in self.sources.iter().filter_map(|source| source.1) {
+                assert!(self.holds.iter().any(|hold| hold.id == id), "{:?}", self.history);
+            }
+            let of_sources = [Event::Add, Event::Remove, Event::Edit].map(|event| [event(0), event(1)]);
+            let others = [Event::Mirror, Event::Wait, Event::Copy];
+            for event in of_sources.into_iter().flatten().chain(others).filter(|_| depth > 0) {
+                let mut next = self.clone();
+                next.apply(event);
+                next.check(depth - 1);
+            }
+        }
+    }
+
+    #[test]
+    fn queue_waits_exactly_until_all_expected_sources_exist() {
+        for second_cluster in ["eu", "us"] {
+            let world = World {
+                holds: awaiting(&[], vec![NAME.to_owned(); 2]),
+                sources: [("eu", None), (second_cluster, None)],
+                awaited: 2,
+                now_us: 1,
+                history: Vec::new(),
+            };
+            world.check(5);
+        }
+    }
+}
