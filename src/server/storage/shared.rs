@@ -197,7 +197,7 @@ mod tests {
             });
             thread::sleep(Duration::from_millis(100));
             drop(delay);
-            assert!(observer.join().unwrap().is_some());
+            assert!(observer.join().is_ok_and(|damage| damage.is_some()));
         });
     }
 }
