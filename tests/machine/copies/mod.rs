@@ -108,3 +108,8 @@ fn schedule_outlives_its_deleted_delivery() {
 fn purged_message_can_expire_before_the_kept_ones_arrive() {
     World::new(Kind::Stream, 167).run();
 }
+
+#[test]
+fn backup_has_the_messages_that_a_recovery_brings_back() {
+    World::new(Kind::Growing, 350).run_with_recovery();
+}

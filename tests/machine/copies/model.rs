@@ -122,13 +122,12 @@ impl Model {
                 .any(|(_, new)| new.subject == message.content.subject)
         };
         let has_acknowledged = |consumer: &u64| self.acks.contains(&(*consumer, sequence));
+        // A consumer that was created later can be lost, together with its claim on the message.
+        let interest = message.interest.as_ref();
         contents.contains_key(&sequence)
+            || interest.is_some_and(|all| all.iter().all(has_acknowledged))
             || match message.fate {
-                // A consumer that was created later can be lost, together with its claim on the message.
-                Fate::Retained => message
-                    .interest
-                    .as_ref()
-                    .is_some_and(|all| all.iter().all(has_acknowledged)),
+                Fate::Retained => false,
                 Fate::OverwrittenBy(successor) => has_later_value() || self.is_accounted_for(successor, contents),
                 Fate::ReplacedBy(successor) => self.is_accounted_for(successor, contents),
                 Fate::Purged => {
@@ -173,11 +172,15 @@ impl Model {
             || self.deleted_earlier.contains(&sequence)
     }
 
-    /// Adds the acks and deletions of a history that a recovery has rolled back. Mirrors may still reflect them.
+    /// Adds the acks, deletions and purged IDs of a history that a recovery has rolled back. Mirrors may still reflect them.
     pub fn add_lost(&mut self, lost: &Self) {
         self.acks.extend(&lost.acks);
         self.unmatched.extend(&lost.unmatched);
         self.starts.extend(&lost.starts);
+        for (sequence, message) in &mut self.messages {
+            let is_purged = lost.messages.get(sequence).is_some_and(|lost| lost.id.is_none());
+            message.id.take_if(|_| is_purged);
+        }
         let deleted = lost
             .messages
             .iter()

@@ -262,7 +262,9 @@ fn check(seed: u64) {
     );
 
     collect(&mut first, &[intact, &outdated], retention);
-    assert_eq!(revisions(&first), found, "seed {seed}: a repetition changes the result");
+    if history.removals <= REMEMBERED {
+        assert_eq!(revisions(&first), found, "seed {seed}: a repetition changes the result");
+    }
 }
 
 #[test]

@@ -8,6 +8,7 @@ use prost::Message as _;
 use super::Part;
 use crate::consume::checkpoints::{EXPORT_BYTES, pack};
 use crate::error::ReadError;
+use crate::machine::Epochs;
 use crate::machine::consumer::ConsumerState;
 use crate::machine::shard::{dedup_page, known_ids, report_uncertain, select_ids, yielding_consumers};
 use crate::mirror::stored_count;
@@ -60,6 +61,10 @@ pub fn read_excerpt(snapshot: &dyn StoredShard, part: Option<Part>) -> Result<pb
         bytes: record.bytes,
         has_ttls: record.next_due_us.is_some(),
         has_schedules: record.next_delivery_us.is_some(),
+        gap_end: Epochs::of(record.epochs.clone())
+            .gaps()
+            .next_back()
+            .map_or(0, |gap| gap.end),
         ..pb::ShardExcerpt::default()
     };
     match part {

@@ -179,7 +179,8 @@ impl<'a, S: ExportSource> Export<'a, S> {
 
     /// Returns whether the messages before `position` are still a prefix of the shard, as far as it retains them.
     async fn is_prefix(&self, position: &pb::ExportContinuation, at: &pb::ShardExcerpt) -> Result<bool, ServiceError> {
-        if position.end > at.tail || position.end == 0 {
+        // A recovery or a forced promotion can bring back messages that the earlier run has omitted as deleted.
+        if position.end > at.tail || position.end == 0 || at.gap_end > position.gap_end {
             return Ok(false);
         }
         if position.end <= at.floor {
@@ -200,6 +201,7 @@ impl<'a, S: ExportSource> Export<'a, S> {
         if incremental {
             (self.position.end, self.position.last_time_us) = (previous.end, previous.last_time_us);
         }
+        self.position.gap_end = at.gap_end;
         self.cursor.shard_id = self.source.shard().get();
         self.cursor.deleted_from = Sequence::FIRST.get();
         self.cursor.set_phase(ExportPhase::Consumers);
