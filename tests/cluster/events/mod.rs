@@ -93,7 +93,7 @@ impl Source {
                     return (items, data);
                 }
                 assert!(
-                    ["message", "opened", "caught_up"].contains(&name.as_str()),
+                    ["message", "opened", "caught_up", "heartbeat"].contains(&name.as_str()),
                     "{name}: {data}"
                 );
                 items.extend(data.as_array().into_iter().flatten().cloned());
