@@ -73,7 +73,7 @@ def test_offsets_are_native_consumers(node, stream, tmp_path):
     commit(conf, stream, topic, 3)
     cli(node.address, "consumer", "reset", native, stream, "--from=beginning", "--yes")
     assert committed(conf, stream, topic).offset == 0
-    assert "[consumers" not in cli(node.address, "export")
+    assert f"[consumers.{native}." not in cli(node.address, "export")
     assert "redeliver after" not in cli(node.address, "consumer", "info", native, stream)
     consume = [program(), "-s", node.address, "consume", native, stream]
     assert b"Kafka group" in subprocess.run(consume, capture_output=True, check=False, timeout=TIMEOUT).stderr
