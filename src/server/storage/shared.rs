@@ -30,7 +30,7 @@ const REPORTS_MAX: usize = 256;
 pub(super) struct Shared {
     /// Set as soon as a fatal error occurs, so that no further write begins.
     is_stopped: AtomicBool,
-    /// Set once the damage that caused the error is recorded, so that whoever sees the error can find its cause.
+    /// Set after the damage that caused the error is recorded, so that a caller that gets the error can find its cause.
     poison: OnceLock<Poison>,
     poison_tx: watch::Sender<Option<Poison>>,
     damage: Mutex<Vec<DamageReport>>,
