@@ -131,7 +131,13 @@ impl Task {
             Err(error) => {
                 self.failed_attempts += 1;
                 self.retry_at = Some(Instant::now() + RETRY_DELAY);
-                self.error = error.to_string();
+                // A later attempt can fail only because the writer is still paused for the first one.
+                let error = error.to_string();
+                if self.error.is_empty() {
+                    self.error = error;
+                } else if !self.error.contains(&error) {
+                    self.error += &format!("; then {error}");
+                }
             }
         }
     }

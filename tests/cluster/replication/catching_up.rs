@@ -233,9 +233,14 @@ async fn cached_value_is_not_served_after_a_snapshot_replaced_it() {
         writer.put(key, "new").await.unwrap();
     }
     wait_for_log_purge(&cluster, follower).await;
+    // The sender counts an installation, and the leader may change.
+    let installs = async |cluster: &Cluster| {
+        let name = "mainstem_raft_snapshot_installs_total";
+        cluster[(follower + 1) % 3].metric(name).await + cluster[(follower + 2) % 3].metric(name).await
+    };
+    let before = installs(&cluster).await;
     cluster.resume(follower);
-    let is_installed = async || cluster[follower].metric("mainstem_raft_snapshot_installs_total").await > 0.0;
-    until("a snapshot is installed", is_installed).await;
+    until("a snapshot is installed", async || installs(&cluster).await > before).await;
     for (key, value) in [("last", "new"), ("replaced", "new"), ("kept", "old")] {
         until("the follower serves the snapshot", async || has(key, value).await).await;
     }

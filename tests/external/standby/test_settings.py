@@ -159,6 +159,16 @@ def test_mirrors_follow_an_exchange_of_subjects(deployment, regions):
     eventually(lambda: [list(us.spec(name).subjects) for name in "ab"] == [["b.>"], ["a.>"]])
 
 
+def test_a_promotion_waits_until_another_mirror_releases_a_subject(regions):
+    eu, us = regions
+    for name in "ab":
+        create_stream(eu, us, name, "quorum", subjects=[f"{name}.>"])
+    for name, subject in [("a", "spare"), ("b", "a.>")]:
+        eu.client.update_stream(name, subjects=[subject])
+    us.run("mirror promote b --yes")
+    assert us.client.publish("a.1", "x").stream == "b"
+
+
 def test_edit_fails_if_the_standby_cannot_adopt_a_subject(regions):
     eu, us = regions
     create_stream(eu, us, "orders")

@@ -91,12 +91,14 @@ impl Gateway {
                 let clusters = (cluster.as_str(), self.local.cluster_name.as_str());
                 let streams = self.local.control.streams();
                 let mut synced = streams.sync_mirror_spec(stream, &spec, level, revision, clusters).await;
-                // A planned promotion names no revision, and needs the exact settings.
-                if revision.is_some() && self.is_blocked_by_sibling(stream, &cluster, &synced) {
+                let is_blocked = self.is_blocked_by_sibling(stream, &cluster, &synced);
+                if is_blocked {
                     let spec = without_former_subjects(stream, *spec);
                     synced = streams.sync_mirror_spec(stream, &spec, level, revision, clusters).await;
                 }
                 match synced {
+                    // A planned promotion names no revision. It needs the exact settings, so it waits for the sibling.
+                    Ok(()) if is_blocked && revision.is_none() => Outcome::Failed,
                     Ok(()) => Outcome::Done,
                     Err(AdminError::Refused(MetaRejection::RevisionMismatch { .. })) => Outcome::Failed,
                     Err(AdminError::Refused(why)) => {
