@@ -198,6 +198,7 @@ baseline: $(CARGO_TARGET_DIR)/baseline-$(lastword $(RELEASED))/mainstem ## Build
 test-upgrade: $(patsubst %,$(CARGO_TARGET_DIR)/released-%/mainstem,$(lastword $(RELEASED)) $(RELEASED)) | deps ## Upgrade the latest release node by node under load, and migrate the others
 	@$(WITH_ENV) MAINSTEM_RELEASED="$<" cargo test --locked --workspace --test cluster -- upgrade:: --ignored --nocapture
 	MAINSTEM_RELEASED="$<" $(PYTEST) tests/external/standby/test_released.py
+	MAINSTEM_RELEASED="$<" $(PYTEST) tests/external/kafka/test_stored_batches.py -k released
 	for protocol in kafka nats; do MAINSTEM_RELEASED="$<" \
 	    $(PYTEST) tests/external/$$protocol/test_import.py -k a_release_began; done
 	@$(WITH_ENV) for release in $(RELEASED); do \

@@ -1,11 +1,12 @@
 //! The physical limit of durable publishing: a loop that writes each payload byte once.
 //!
-//! Each iteration appends a chunk to a payload file and syncs it, then appends a small record to a log file and syncs
-//! that too. For N replicas, N loops run concurrently and each writes all the data.
+//! Each iteration appends a chunk to a payload file with direct I/O and syncs it, then appends a small record to a log
+//! file and syncs that too. For N replicas, N loops run concurrently and each writes all the data.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,8 @@ use crate::payload::Payloads;
 
 const CHUNK_BYTES: usize = 2 << 20;
 const FILE_BYTES: usize = 64 << 20;
+/// Direct I/O needs a buffer at a multiple of this address.
+const ALIGNMENT: usize = 4_096;
 const RECORD_BYTES: usize = 256;
 
 pub struct BareLoop;
@@ -31,10 +34,13 @@ impl System for BareLoop {
     fn publish<'a>(&'a self, lab: &'a Lab, load: &'a PublishLoad) -> BoxFuture<'a, Result<RunResult>> {
         Box::pin(async move {
             let dirs = (0..load.replicas).map(|_| lab.dir()).collect::<Result<Vec<_>>>()?;
-            let chunks = Payloads::new(CHUNK_BYTES, 0);
+            let buffer = Payloads::new(CHUNK_BYTES + ALIGNMENT, 0).nth(0);
+            let chunk = buffer
+                .slice(buffer.as_ptr().align_offset(ALIGNMENT)..)
+                .slice(..CHUNK_BYTES);
             let loops = dirs.iter().map(|dir| {
-                let (dir, chunks, load) = (dir.path().to_path_buf(), chunks.clone(), load.clone());
-                async move { tokio::task::spawn_blocking(move || run(&dir, &chunks, &load)).await? }
+                let (dir, chunk, load) = (dir.path().to_path_buf(), chunk.clone(), load.clone());
+                async move { tokio::task::spawn_blocking(move || run(&dir, &chunk, &load)).await? }
             });
             let rates: Vec<f64> = try_join_all(loops).await?;
             let bytes_per_second = rates.iter().sum::<f64>() / rates.len() as f64;
@@ -46,15 +52,17 @@ impl System for BareLoop {
 }
 
 /// Runs one loop and returns the payload bytes per second after the warm-up.
-fn run(dir: &Path, chunks: &Payloads, load: &PublishLoad) -> Result<f64> {
-    let create_payload = |offset: usize| File::create_new(dir.join(format!("payload-{offset}")));
+fn run(dir: &Path, chunk: &[u8], load: &PublishLoad) -> Result<f64> {
+    let mut direct = File::options();
+    direct.write(true).create_new(true).custom_flags(libc::O_DIRECT);
+    let create_payload = |offset: usize| direct.open(dir.join(format!("payload-{offset}")));
     let mut log = File::create_new(dir.join("log"))?;
     let mut payload = create_payload(0)?;
     let mut written: usize = 0;
     let mut append_for = |time: Duration| {
         let (begin, before) = (Instant::now(), written);
         while begin.elapsed() < time {
-            payload.write_all(&chunks.nth(written as u64))?;
+            payload.write_all(chunk)?;
             payload.sync_data()?;
             log.write_all(&[0xa5; RECORD_BYTES])?;
             log.sync_data()?;

@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 
 use crate::compare::RunResult;
 use crate::lab::Lab;
+use crate::payload::{Order, Subjects};
 use crate::process::settle_disk;
 
 /// A timed workload that publishes random messages asynchronously to a new stream on a new server.
@@ -18,6 +19,7 @@ use crate::process::settle_disk;
 pub struct PublishLoad {
     pub message_bytes: usize,
     pub subjects: usize,
+    pub order: Order,
     pub shards: u32,
     /// Messages retained per subject. 0 retains all.
     pub max_per_subject: u32,
@@ -38,6 +40,7 @@ impl PublishLoad {
         Self {
             message_bytes,
             subjects,
+            order: Order::Scattered,
             shards: 1,
             max_per_subject: 0,
             replicas: 1,
@@ -46,6 +49,16 @@ impl PublishLoad {
             sync_bytes: Arc::default(),
             warmup: lab.warmup,
             measure: lab.measure,
+        }
+    }
+
+    /// Returns the subjects of one of `publishers`. In cyclic order, each has its own part of them.
+    pub fn subjects_of(&self, prefix: &str, publisher: usize, publishers: usize) -> Subjects {
+        match self.order {
+            Order::Scattered => Subjects::new(prefix, self.subjects),
+            Order::Cyclic => {
+                Subjects::in_order(&format!("{prefix}.{publisher}"), self.subjects / publishers, self.order)
+            }
         }
     }
 

@@ -466,7 +466,7 @@ impl Mainstem {
                 .open()
                 .await?;
             let payloads = Payloads::new(load.message_bytes, n as u64);
-            let subjects = Subjects::new(STREAM, load.subjects);
+            let subjects = load.subjects_of(STREAM, n, PUBLISHERS);
             publishers.spawn(publish(publisher, payloads, subjects, meter.clone()));
         }
         let mut cpu = Vec::new();

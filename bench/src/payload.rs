@@ -39,17 +39,32 @@ impl Payloads {
     }
 }
 
-/// Maps numbers to the subjects `PREFIX.0`, `PREFIX.1` and so on, in scattered order.
+/// The order in which a publisher uses its subjects.
+#[derive(Debug, Clone, Copy)]
+pub enum Order {
+    Scattered,
+    Cyclic,
+}
+
+/// Maps numbers to the subjects `PREFIX.0`, `PREFIX.1` and so on.
 #[derive(Clone)]
-pub struct Subjects(Vec<String>);
+pub struct Subjects(Vec<String>, Order);
 
 impl Subjects {
     pub fn new(prefix: &str, count: usize) -> Self {
-        Self((0..count.max(1)).map(|n| format!("{prefix}.{n}")).collect())
+        Self::in_order(prefix, count, Order::Scattered)
+    }
+
+    pub fn in_order(prefix: &str, count: usize, order: Order) -> Self {
+        Self((0..count.max(1)).map(|n| format!("{prefix}.{n}")).collect(), order)
     }
 
     pub fn nth(&self, number: u64) -> &str {
-        &self.0[(mix(number) % self.0.len() as u64) as usize]
+        let number = match self.1 {
+            Order::Scattered => mix(number),
+            Order::Cyclic => number,
+        };
+        &self.0[(number % self.0.len() as u64) as usize]
     }
 }
 

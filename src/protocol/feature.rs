@@ -63,6 +63,8 @@ features! {
     PromotionGap = 7, "A forced promotion reuses no sequence.";
     GapConditions = 7, "An expected last sequence ignores unused sequences.";
     Successors = 7, "A successor takes over its subjects in one change, and its copies keep their append times.";
+    KafkaBatches = 7, "Kafka's record batches are stored and fetched as they were produced, including their compression.";
+    KafkaEviction = 7, "Short-lived Kafka producers do not lock out new ones.";
 }
 
 #[cfg(test)]

@@ -15,6 +15,9 @@ pub mod kv;
 pub mod message;
 #[doc(hidden)]
 pub mod model;
+#[cfg(feature = "unstable-kafka")]
+#[doc(hidden)]
+pub mod records;
 #[doc(hidden)]
 pub mod retry;
 #[doc(hidden)]

@@ -208,6 +208,38 @@ fn record_sequences_wrap_and_identify_retries() {
 }
 
 #[test]
+fn new_producer_evicts_the_longest_idle_kafka_producer() {
+    const SECOND: u64 = 1_000_000;
+    for level in [6, 7] {
+        let mut replica = replica(pb::ShardConfig {
+            producers_max: 3,
+            producer_idle_us: 3_600 * SECOND,
+            ..Default::default()
+        });
+        replica.level = level;
+        let mut is_stored = |seconds: u64, producer| {
+            let item = pb::PublishItem {
+                producer: Some(producer),
+                ..item(&[(0, false)])
+            };
+            let outcome = replica.publish_items(seconds * SECOND, vec![item]).remove(0);
+            replica.restart();
+            matches!(outcome, ItemOutcome::Stored(_))
+        };
+        let native = |sequence| pb::ProducerStamp {
+            producer_id: 1,
+            epoch: 1,
+            sequence,
+        };
+        assert!(is_stored(1, native(1)) && is_stored(2, stamp(2, 0, 0)) && is_stored(3, stamp(3, 0, 0)));
+        assert!(!is_stored(21, stamp(4, 0, 0)), "a batch may still be in flight");
+        assert_eq!(is_stored(30, stamp(4, 0, 0)), level == 7);
+        assert_eq!(is_stored(30, stamp(2, 0, 1)), level == 6, "the producer is evicted");
+        assert!(is_stored(30, native(2)) && is_stored(30, stamp(3, 0, 1)));
+    }
+}
+
+#[test]
 fn commits_are_fenced_and_imports_are_capped() {
     let (mut origin, mut mirror) = (
         replica(Default::default()),

@@ -30,14 +30,14 @@ pub(super) async fn cluster(lab: &Lab, shards: u32) -> Result<(Server, String)> 
         vec![format!("--kafka-listen={}", brokers[node])]
     })
     .await?;
-    let (shards, replicas) = (format!("--shards={shards}"), format!("--replicas={NODES}"));
-    server
-        .command(
-            lab,
-            &["stream", "create", STREAM, "--explicit-shards", &shards, &replicas],
-        )
-        .await?;
+    create_topic(lab, &server, STREAM, shards).await?;
     Ok((server, brokers.join(",")))
+}
+
+pub(super) async fn create_topic(lab: &Lab, server: &Server, name: &str, shards: u32) -> Result<()> {
+    let (shards, replicas) = (format!("--shards={shards}"), format!("--replicas={NODES}"));
+    let arguments = ["stream", "create", name, "--explicit-shards", &shards, &replicas];
+    server.command(lab, &arguments).await.map(drop)
 }
 
 pub async fn cpu(lab: &Lab, name: &str) -> Result<Vec<Row>> {

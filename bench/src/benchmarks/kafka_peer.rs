@@ -5,22 +5,23 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use rand::distr::{Alphanumeric, SampleString as _};
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::process::Command;
 
 use crate::compare::{Rounds, RunResult};
 use crate::kafka::Kafka;
-use crate::lab::{Lab, MAINSTEM};
-use crate::mainstem::STREAM;
+use crate::lab::{BASELINE, Lab, MAINSTEM};
 use crate::report::{Goal, Row, Rows};
 
 const NODES: usize = 3;
 const PARTITIONS: u32 = 16;
 const RECORD_BYTES: usize = 1_024;
+const CODECS: [&str; 3] = ["none", "lz4", "zstd"];
 const DEFAULT: &str = "kafka-default";
 const FLUSH: &str = "kafka-flush";
-/// The transfers that precede the rounds, so that the JVMs have compiled their code.
-const WARM_UPS: usize = 4;
+/// The transfers that precede the rounds of each codec, so that the JVMs have compiled their code.
+const WARM_UPS: usize = 2;
 /// librdkafka pauses for a second whenever its queue is full, which would hide the server's speed.
 const LARGE_QUEUE: [&str; 2] = ["-Xqueued.min.messages=10000000", "-Xqueued.max.messages.kbytes=2000000"];
 
@@ -30,34 +31,88 @@ struct System<'a> {
     cpu: Box<dyn Fn() -> Result<Duration> + Send + Sync + 'a>,
 }
 
+/// What one run of kcat has cost.
+struct Usage {
+    time: Duration,
+    server_cpu: Duration,
+    loopback_bytes: u64,
+}
+
+/// The files and topics of one codec. The consumed topic is filled once, so that a consumer cannot read ahead of its count.
+#[derive(Clone, Copy)]
+struct Workload<'a> {
+    input: &'a Path,
+    records: usize,
+    codec: &'a str,
+}
+
+fn topics(codec: &str) -> [String; 2] {
+    ["produced", "consumed"].map(|purpose| format!("{purpose}-{codec}"))
+}
+
+fn loopback_bytes() -> Result<u64> {
+    Ok(std::fs::read_to_string("/sys/class/net/lo/statistics/rx_bytes")?
+        .trim()
+        .parse()?)
+}
+
 impl System<'_> {
-    /// Returns the output of kcat, its duration, and the servers' CPU time.
-    async fn kcat(&self, arguments: &[&str]) -> Result<(Vec<u8>, Duration, Duration)> {
-        let (begin, cpu) = (Instant::now(), (self.cpu)()?);
+    async fn kcat(&self, topic: &str, arguments: &[&str]) -> Result<(Vec<u8>, Usage)> {
+        let (begin, cpu, bytes) = (Instant::now(), (self.cpu)()?, loopback_bytes()?);
         let mut command = Command::new("kcat");
-        command.args(["-q", "-b", self.brokers, "-t", STREAM]).args(arguments);
+        command.args(["-q", "-b", self.brokers, "-t", topic]).args(arguments);
         let output = command.kill_on_drop(true).output().await?;
         ensure!(
             output.status.success(),
             "kcat: {}",
             String::from_utf8_lossy(&output.stderr)
         );
-        Ok((output.stdout, begin.elapsed(), (self.cpu)()? - cpu))
+        let usage = Usage {
+            time: begin.elapsed(),
+            server_cpu: (self.cpu)()? - cpu,
+            loopback_bytes: loopback_bytes()? - bytes,
+        };
+        Ok((output.stdout, usage))
     }
 
-    /// Produces the lines of a file, and consumes as many records from the beginning.
-    async fn transfer(&self, input: &Path, records: usize) -> Result<RunResult> {
-        let (_, produced, produce_cpu) = self.kcat(&["-P", "-l", &input.to_string_lossy()]).await?;
-        let count = format!("-c{records}");
-        let consume = [&["-C", "-f.", &count][..], &LARGE_QUEUE].concat();
-        let (output, consumed, consume_cpu) = self.kcat(&consume).await?;
-        ensure!(output.len() == records, "{} records were consumed", output.len());
-        let per_record = |cpu: Duration| cpu.as_secs_f64() * 1e6 / records as f64;
-        Ok(RunResult::new(records as f64 / produced.as_secs_f64())
-            .with_metric("consume", records as f64 / consumed.as_secs_f64())
-            .with_metric("produce-cpu", per_record(produce_cpu))
-            .with_metric("consume-cpu", per_record(consume_cpu)))
+    async fn produce(&self, topic: &str, load: Workload<'_>) -> Result<Usage> {
+        let arguments = [
+            "-P",
+            "-Xlinger.ms=50",
+            "-z",
+            load.codec,
+            "-l",
+            &load.input.to_string_lossy(),
+        ];
+        Ok(self.kcat(topic, &arguments).await?.1)
     }
+
+    async fn transfer(&self, load: Workload<'_>) -> Result<RunResult> {
+        let [produced, consumed] = topics(load.codec);
+        let produced = self.produce(&produced, load).await?;
+        let count = format!("-c{}", load.records);
+        let arguments = [&["-C", "-f.", &count][..], &LARGE_QUEUE].concat();
+        let (output, consumed) = self.kcat(&consumed, &arguments).await?;
+        ensure!(output.len() == load.records, "{} records were consumed", output.len());
+        let records = load.records as f64;
+        let per_record = |usage: &Usage| usage.server_cpu.as_secs_f64() * 1e6 / records;
+        Ok(RunResult::new(records / produced.time.as_secs_f64())
+            .with_metric("produce-cpu", per_record(&produced))
+            .with_metric("consume", records / consumed.time.as_secs_f64())
+            .with_metric("consume-cpu", per_record(&consumed))
+            .with_metric("consume-bytes", consumed.loopback_bytes as f64 / records))
+    }
+}
+
+/// Returns a JSON document of about `RECORD_BYTES`, which compresses like an application's events.
+fn document(rng: &mut SmallRng) -> String {
+    let mut text = format!(r#"{{"order":"{:016x}","items":["#, rng.random::<u64>());
+    while text.len() < RECORD_BYTES - 50 {
+        let (item, cents) = (rng.random_range(0..500), rng.random_range(1..100) * 100 - 1);
+        let state = ["reserved", "packed", "shipped"][rng.random_range(0..3)];
+        text += &format!(r#"{{"item":"article-{item:05}","price_cents":{cents},"currency":"EUR","state":"{state}"}},"#);
+    }
+    text + "null]}\n"
 }
 
 pub async fn rates(lab: &Lab, name: &str) -> Result<Vec<Row>> {
@@ -68,44 +123,61 @@ pub async fn rates(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         return Ok(rows.done());
     };
     let records = if lab.quick { 10_000 } else { 300_000 };
-    let mut input = tempfile::NamedTempFile::new_in(lab.scratch())?;
+    let (mut input, mut rng) = (
+        tempfile::NamedTempFile::new_in(lab.scratch())?,
+        SmallRng::seed_from_u64(0),
+    );
     for _ in 0..records {
-        input.write_all((Alphanumeric.sample_string(&mut rand::rng(), RECORD_BYTES) + "\n").as_bytes())?;
+        input.write_all(document(&mut rng).as_bytes())?;
     }
-    let (server, brokers) = super::kafka::cluster(lab, PARTITIONS).await?;
-    let mut peers = Vec::new();
+    rows.condition("replicas", NODES);
+    rows.condition("partitions", PARTITIONS);
+    let (mut servers, mut peers) = (Vec::new(), Vec::new());
+    for (system, lab) in lab.builds() {
+        let (server, brokers) = super::kafka::cluster(lab, PARTITIONS).await?;
+        for topic in CODECS.into_iter().flat_map(topics) {
+            super::kafka::create_topic(lab, &server, &topic, PARTITIONS).await?;
+        }
+        servers.push((system, server, brokers));
+    }
     for (system, flush) in [(DEFAULT, ""), (FLUSH, "log.flush.interval.messages=1")] {
         let settings = format!("num.partitions={PARTITIONS}\n{flush}");
         peers.push((system, Kafka::start(lab, installation, NODES, &settings).await?));
     }
-    let cpu = Box::new(|| server.cpu());
-    let mut systems = vec![(MAINSTEM, System { brokers: &brokers, cpu })];
+    let mut systems = Vec::new();
+    for (system, server, brokers) in &servers {
+        let cpu = Box::new(|| server.cpu());
+        systems.push((*system, System { brokers, cpu }));
+    }
     for (system, kafka) in &peers {
         let (brokers, cpu) = (&kafka.brokers, Box::new(|| kafka.cpu()));
         systems.push((system, System { brokers, cpu }));
     }
-    let (mut rounds, input) = (Rounds::default(), input.path());
-    for (name, system) in &systems {
-        for _ in 0..WARM_UPS {
-            system.transfer(input, records).await?;
+    for codec in CODECS {
+        let (mut rounds, input) = (Rounds::default(), input.path());
+        let (load, [_, consumed]) = (Workload { input, records, codec }, topics(codec));
+        for (name, system) in &systems {
+            system.produce(&consumed, load).await?;
+            for _ in 0..WARM_UPS {
+                system.transfer(load).await?;
+            }
+            rounds.add(name, move |_| system.transfer(load));
         }
-        rounds.add(name, move |_| system.transfer(input, records));
+        let (outcome, row) = (rounds.run(lab, "msg/s").await?, format!("{name}/{codec}"));
+        let target = Some(Goal::RatioAtLeast(1.5));
+        outcome.push(&mut rows, &format!("{row}/produce"), FLUSH, target, None);
+        for peer in [DEFAULT, BASELINE].into_iter().filter(|peer| outcome.has(peer)) {
+            outcome.push(&mut rows, &format!("{row}/produce/{peer}"), peer, None, None);
+        }
+        for (metric, unit, peer, target) in [
+            ("produce-cpu", "µs/op", FLUSH, Goal::RatioAtMost(0.5)),
+            ("consume", "msg/s", DEFAULT, Goal::RatioAtLeast(1.0)),
+            ("consume-cpu", "µs/op", DEFAULT, Goal::RatioAtMost(1.0)),
+            ("consume-bytes", "B/msg", DEFAULT, Goal::RatioAtMost(1.1)),
+        ] {
+            outcome.push_metric_of(&mut rows, &row, metric, unit, [MAINSTEM, peer]);
+            rows.target(target, None);
+        }
     }
-    let outcome = rounds.run(lab, "msg/s").await?;
-    rows.condition("replicas", NODES);
-    rows.condition("partitions", PARTITIONS);
-    let (target, stretch) = (Goal::RatioAtLeast(1.3), Goal::RatioAtLeast(1.5));
-    outcome.push(
-        &mut rows,
-        &format!("{name}/produce"),
-        FLUSH,
-        Some(target),
-        Some(stretch),
-    );
-    outcome.push(&mut rows, &format!("{name}/produce/{DEFAULT}"), DEFAULT, None, None);
-    outcome.push_metric_of(&mut rows, name, "produce-cpu", "µs/op", [MAINSTEM, FLUSH]);
-    outcome.push_metric_of(&mut rows, name, "consume", "msg/s", [MAINSTEM, DEFAULT]);
-    rows.target(Goal::RatioAtLeast(0.9), Some(Goal::RatioAtLeast(1.1)));
-    outcome.push_metric_of(&mut rows, name, "consume-cpu", "µs/op", [MAINSTEM, DEFAULT]);
     Ok(rows.done())
 }

@@ -15,6 +15,7 @@ mod filter;
 mod grants;
 mod idle_consumers;
 mod kafka;
+mod kafka_fetch;
 mod kafka_peer;
 mod kv;
 mod many_streams;
@@ -50,6 +51,7 @@ use futures_util::future::BoxFuture;
 
 pub use self::choice::{Choice, WITH_CLOUD, WITH_VARIANTS, choose};
 use crate::lab::Lab;
+use crate::payload::Order;
 use crate::report::Row;
 
 /// A benchmark. Its name must stay stable, because reports are compared by name.
@@ -146,7 +148,13 @@ pub const ALL: &[Benchmark] = &[
         name: "pub-keep1",
         about: "publish 128 B to 100,000 subjects, keeping one message each. Target: 3 x nats-server's default",
         timeout: TIMEOUT,
-        measure: |lab, name| Box::pin(publish::keeping_one(lab, name)),
+        measure: |lab, name| Box::pin(publish::keeping_one(lab, name, Order::Scattered)),
+    },
+    Benchmark {
+        name: "pub-keep1-cyclic",
+        about: "the same, with the subjects in turn. Target: 3 x nats-server's default",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(publish::keeping_one(lab, name, Order::Cyclic)),
     },
     Benchmark {
         name: "filter-1of1000",
@@ -167,8 +175,14 @@ pub const ALL: &[Benchmark] = &[
         measure: |lab, name| Box::pin(kafka::cpu(lab, name)),
     },
     Benchmark {
+        name: "kafka-fetch",
+        about: "Kafka fetches of 1 KiB and 100 B records. Target: at most 1.5 x the CPU of a bare read and send",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(kafka_fetch::cpu(lab, name)),
+    },
+    Benchmark {
         name: "kafka-peer",
-        about: "librdkafka, 1 KiB on 16 partitions. Target: produce 1.3 x Kafka with fsync, consume 0.9 x Kafka",
+        about: "librdkafka, 1 KiB on 16 partitions, by codec. Target: produce 1.5 x Kafka with fsync, consume 1 x Kafka",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(kafka_peer::rates(lab, name)),
     },

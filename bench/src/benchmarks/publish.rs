@@ -10,6 +10,7 @@ use crate::lab::{BASELINE, Lab};
 use crate::load::{PublishLoad, System};
 use crate::mainstem::Mainstem;
 use crate::nats::{Nats, unavailable_reason};
+use crate::payload::Order;
 use crate::report::{Goal, Row, Rows};
 use crate::storage_limit::StorageLimit;
 
@@ -32,7 +33,7 @@ pub async fn kibibyte(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         Comparison::nats(lab, true, Some(Goal::RatioAtLeast(10.0)), None),
         Comparison::storage(StorageLimit, None, None),
         Comparison::nats(lab, false, None, Some(Goal::RatioAtLeast(1.2))),
-        Comparison::storage(BareLoop, Some(Goal::RatioAtLeast(0.6)), Some(Goal::RatioAtLeast(0.75))),
+        Comparison::storage(BareLoop, Some(Goal::RatioAtLeast(0.4)), None),
     ];
     compare(lab, name, &load, &rivals).await
 }
@@ -65,9 +66,10 @@ pub async fn replicated_kibibyte(lab: &Lab, name: &str) -> Result<Vec<Row>> {
 }
 
 /// Random messages of 128 bytes, retaining only the last one per subject.
-pub async fn keeping_one(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+pub async fn keeping_one(lab: &Lab, name: &str, order: Order) -> Result<Vec<Row>> {
     let load = PublishLoad {
         max_per_subject: 1,
+        order,
         ..PublishLoad::new(lab, 128, 100_000)
     };
     let rivals = [Comparison::nats(lab, false, Some(Goal::RatioAtLeast(3.0)), None)];

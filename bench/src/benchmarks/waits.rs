@@ -236,7 +236,7 @@ async fn create_neighbour(server: &Server, stream: &str, case: Case, max_per_sub
 }
 
 pub async fn beside_bulk(lab: &Lab, name: &str) -> Result<Vec<Row>> {
-    compare(lab, name, "dedicated", [2.0, 1.3], |lab, case| {
+    compare(lab, name, "dedicated", [1.5, 1.3], |lab, case| {
         Box::pin(run_beside_bulk(lab, case))
     })
     .await

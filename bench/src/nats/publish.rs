@@ -29,7 +29,7 @@ impl NatsServer {
         for publisher in 0..PUBLISHERS {
             let context = self.context(window).await?;
             let payloads = Payloads::new(load.message_bytes, publisher as u64);
-            let subjects = Subjects::new("s", load.subjects);
+            let subjects = load.subjects_of("s", publisher, PUBLISHERS);
             publishers.spawn(publish(context, publisher, window, payloads, subjects, meter.clone()));
         }
         let mut cpu = Vec::new();

@@ -1,7 +1,7 @@
 //! Converts stored batches to and from their protocol form.
 
 use super::internal as pb;
-use crate::model::batch::{BatchError, BatchView, erased_batch};
+use crate::model::batch::{BatchError, BatchView, KafkaBatch, erased_batch};
 use crate::model::limits::BATCH_BYTES_MAX;
 use crate::model::{ProducerNumber, Sequence, StoredBatch, Term, TimeUs};
 
@@ -74,6 +74,14 @@ impl pb::MirroredBatch {
         // A producer can have compressed a batch better than the server does.
         if let Some(erased) = erased.filter(|erased| erased.len() <= BATCH_BYTES_MAX) {
             self.batch = erased;
+        }
+        Ok(())
+    }
+
+    /// Converts a [`KafkaBatch`]. Backups, the tier and clusters below version 7 have only native batches.
+    pub fn make_native(&mut self) -> Result<(), BatchError> {
+        if let Some(kafka) = KafkaBatch::of(&self.batch) {
+            self.batch = kafka.to_compact_native()?;
         }
         Ok(())
     }

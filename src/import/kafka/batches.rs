@@ -6,7 +6,7 @@ use bytes::{Buf as _, Bytes};
 use kafka_protocol::messages::fetch_response::PartitionData;
 use mainstem_client::proto::KafkaRecords;
 use mainstem_protocol::model::limits::{BATCH_BYTES_MAX, GRPC_MESSAGE_BYTES_MAX, MIB};
-use mainstem_records::{FORMAT, HEADER_BYTES};
+use mainstem_protocol::records::{FORMAT, HEADER_BYTES};
 
 use super::Error;
 use super::rebatch::{Rebatcher, next_batch};

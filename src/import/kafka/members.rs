@@ -9,7 +9,7 @@ use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, DescribeGroupsRequest, GroupId, ShareGroupDescribeRequest,
     StreamsGroupDescribeRequest, TopicName,
 };
-use mainstem_records::Input;
+use mainstem_protocol::records::Input;
 
 use super::groups::REQUEST_GROUPS;
 use super::{Error, Source, check};

@@ -2,8 +2,8 @@
 
 use bytes::{Buf as _, Bytes};
 use mainstem_protocol::model::limits::MIB;
-use mainstem_records::legacy::Message;
-use mainstem_records::{Batch, Compression, Encoder, Input, LENGTH_FROM, Record, RecordError, compress};
+use mainstem_protocol::records::legacy::Message;
+use mainstem_protocol::records::{Batch, Compression, Encoder, Input, LENGTH_FROM, Record, RecordError, compress};
 
 use super::Error;
 

@@ -18,14 +18,14 @@ use tokio::time::{Instant, timeout_at};
 use crate::base::BytePermit;
 use crate::connection::IDLE_TIMEOUT;
 use crate::error::{Code, Error, Result};
+use crate::fetch_records::{Records, RecordsBuilder};
 use crate::frame::Response;
 use crate::message::{Mapping, offset_of, sequence_of};
 use crate::model::limits::MIB;
 use crate::model::{Sequence, StreamId};
-use crate::records::Encoder;
 use crate::request::{Request, distinct, partition};
 use crate::service::StreamView;
-use crate::service::kafka::{PartitionReader, partition_permission};
+use crate::service::kafka::{PartitionReader, UnconvertedBatches, partition_permission};
 
 /// A cursor's memory is released after this long without a fetch.
 pub const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,6 +36,7 @@ const READ_GRACE: Duration = Duration::from_millis(200);
 const REPEATED_READ_GRACE: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: usize = 8 * MIB;
 const PARTITIONS_MAX: usize = 10_000;
+const FIRST_ZSTD_VERSION: i16 = 10;
 
 #[derive(Default)]
 pub struct Cursors(HashMap<(StreamId, u32), Cursor>);
@@ -86,7 +87,7 @@ enum State {
 /// The result of one read.
 struct Chunk {
     reader: Box<PartitionReader>,
-    records: Vec<u8>,
+    records: Records,
     memory: Option<BytePermit>,
 }
 
@@ -96,7 +97,7 @@ struct Cursor {
     state: State,
     /// The sequences that `records` covers.
     buffered: Range<Sequence>,
-    records: Vec<u8>,
+    records: Records,
     memory: Vec<BytePermit>,
     /// The shard's sequences after the last read. Before it, they convert to the offset -1, which means unknown.
     retained: Range<Sequence>,
@@ -112,7 +113,7 @@ impl Cursor {
             shard,
             state: State::Idle(None),
             buffered: next..next,
-            records: Vec::new(),
+            records: Records::default(),
             memory: Vec::new(),
             retained: Range::default(),
             bytes_max: 0,
@@ -122,7 +123,7 @@ impl Cursor {
     }
 
     fn is_complete(&self) -> bool {
-        self.records.len() > self.bytes_max / 2 || matches!(self.state, State::Failed(_))
+        self.records.bytes() > self.bytes_max / 2 || matches!(self.state, State::Failed(_))
     }
 
     fn can_read(&self) -> bool {
@@ -130,36 +131,36 @@ impl Cursor {
             && matches!(&self.state, State::Idle(reader) if reader.as_ref().is_none_or(|reader| reader.has_more()))
     }
 
-    fn start_read(&mut self, request: &Request<'_>, share: usize) {
+    /// `share` is the partition's part of a response of at most `response_bytes_max`.
+    fn start_read(&mut self, request: &Request<'_>, share: usize, response_bytes_max: usize) {
         let State::Idle(reader) = &mut self.state else { return };
         let (reader, handler, context) = (reader.take(), request.service.read.clone(), request.context.clone());
         let (stream, shard, next) = (self.stream.clone(), self.shard, self.buffered.end);
         // A batch is larger in storage than in a request, and splitting it would cost as much as converting it. As in
         // Kafka, the limit of a partition is therefore not strict.
-        let bytes_max = share.min(self.bytes_max + self.bytes_max / 4 - self.records.len());
+        let bytes_max = share.min(self.bytes_max + self.bytes_max / 4 - self.records.bytes());
+        // A read stops after three quarters of its limit. The batch that crosses that mark must still fit into a response.
+        let batch_bytes_max = response_bytes_max.saturating_sub(self.records.bytes() + bytes_max - bytes_max / 4);
+        let allows_zstd = request.header.version >= FIRST_ZSTD_VERSION;
         let read = async move {
             let mut reader = match reader {
                 Some(reader) => reader,
                 None => Box::new(Box::pin(handler.open_partition(context, stream.clone(), shard, next)).await?),
             };
-            let (mapping, mut encoder, mut memory) = (Mapping::new(&stream), Encoder::with_capacity(bytes_max), None);
+            let mapping = Mapping::new(&stream);
+            let unconverted = mapping.fixed_subject().map(|subject| UnconvertedBatches {
+                subject: subject.to_owned(),
+                allows_zstd,
+                bytes_max: batch_bytes_max,
+            });
+            let (mut records, mut memory) = (RecordsBuilder::new(&mapping, next, bytes_max), None);
             if reader.has_more() {
-                memory = Some(
-                    reader
-                        .read(bytes_max, |sequence, time, message| {
-                            encoder.push(offset_of(sequence), &mapping.to_record(message, time))
-                        })
-                        .await?,
-                );
+                let read = reader.read_batches(bytes_max, unconverted, |delivery| records.push(delivery));
+                memory = Some(read.await?);
             }
-            let records = if reader.next() > next {
-                encoder.finish(offset_of(reader.next()) - 1)
-            } else {
-                Vec::new()
-            };
             Ok(Chunk {
+                records: records.finish(reader.next()),
                 reader,
-                records,
                 memory,
             })
         };
@@ -185,11 +186,7 @@ impl Cursor {
                     records,
                     memory,
                 }) => {
-                    if self.records.is_empty() {
-                        self.records = records;
-                    } else {
-                        self.records.extend(records);
-                    }
+                    self.records.extend(records.into_parts());
                     self.memory.extend(memory);
                     (self.buffered.end, self.retained) = (reader.next(), reader.retained());
                     self.state = State::Idle(Some(reader));
@@ -249,7 +246,7 @@ impl Request<'_> {
         self.fill(&mut cursors, request.min_bytes.max(0) as usize, bytes_max, deadline)
             .await;
 
-        let (mut bytes, mut memory) = (0, Vec::new());
+        let (mut bytes, mut records, mut memory) = (0, HashMap::new(), Vec::new());
         for (mut cursor, (topic, index)) in cursors.into_iter().zip(places) {
             let data = &mut response.responses[topic].partitions[index];
             // The grant may have been revoked since the cursor was opened.
@@ -272,9 +269,9 @@ impl Request<'_> {
             (data.log_start_offset, data.high_watermark) =
                 (offset_of(cursor.retained.start), offset_of(cursor.retained.end));
             data.last_stable_offset = data.high_watermark;
-            if bytes == 0 || bytes + cursor.records.len() <= bytes_max {
-                bytes += cursor.records.len();
-                data.records = Some(std::mem::take(&mut cursor.records).into());
+            if bytes == 0 || bytes + cursor.records.bytes() <= bytes_max {
+                bytes += cursor.records.bytes();
+                records.insert((topic, index), std::mem::take(&mut cursor.records));
                 memory.append(&mut cursor.memory);
                 cursor.buffered.start = cursor.buffered.end;
             }
@@ -282,14 +279,14 @@ impl Request<'_> {
             cursor.attempt = Attempt::First;
             kept.0.insert((cursor.stream.id, cursor.shard), cursor);
         }
-        let mut response = crate::fetch_response::encode(&self.header, response)?;
+        let mut response = crate::fetch_response::encode(&self.header, &response, records)?;
         response.memory.append(&mut memory);
         Ok(response)
     }
 
     /// Reads until the cursors hold `bytes_min` bytes, or the deadline has passed.
     async fn fill(&self, cursors: &mut [Cursor], bytes_min: usize, bytes_max: usize, deadline: Instant) {
-        let buffered = |cursors: &[Cursor]| cursors.iter().map(|cursor| cursor.records.len()).sum::<usize>();
+        let buffered = |cursors: &[Cursor]| cursors.iter().map(|cursor| cursor.records.bytes()).sum::<usize>();
         let is_enough = |cursors: &[Cursor]| {
             buffered(cursors) >= bytes_min.min(bytes_max) || cursors.iter().any(Cursor::is_complete)
         };
@@ -299,7 +296,9 @@ impl Request<'_> {
                 let free = bytes_max.saturating_sub(buffered(cursors));
                 let readable = Vec::from_iter(cursors.iter_mut().filter(|cursor| cursor.can_read()));
                 let share = free / readable.len().max(1);
-                readable.into_iter().for_each(|cursor| cursor.start_read(self, share));
+                readable
+                    .into_iter()
+                    .for_each(|cursor| cursor.start_read(self, share, bytes_max));
             }
             for cursor in cursors.iter_mut() {
                 if let State::Reading(started, _) = cursor.state {

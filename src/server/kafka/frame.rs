@@ -1,6 +1,7 @@
 //! Reads requests in bounded memory, and encodes responses.
 
 use std::fmt::Display;
+use std::io::IoSlice;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -189,8 +190,13 @@ impl From<BytesMut> for Response {
 impl Response {
     pub async fn write(self, socket: &mut (impl AsyncWrite + Unpin)) -> Result<()> {
         let write = async {
-            for part in self.parts {
-                socket.write_all(&part).await?;
+            let mut slices = Vec::from_iter(self.parts.iter().map(|part| IoSlice::new(part)));
+            let mut rest = &mut slices[..];
+            while !rest.is_empty() {
+                match socket.write_vectored(rest).await? {
+                    0 => return Err(Code::NetworkException.into()),
+                    written => IoSlice::advance_slices(&mut rest, written),
+                }
             }
             Ok(())
         };

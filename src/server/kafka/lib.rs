@@ -9,6 +9,7 @@ mod configs;
 mod connection;
 mod error;
 mod fetch;
+mod fetch_records;
 mod fetch_response;
 mod frame;
 mod groups;
@@ -32,8 +33,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use mainstem_core::{base, wire};
-use mainstem_protocol::model;
-use mainstem_records as records;
+use mainstem_protocol::{model, records};
 use mainstem_service as service;
 use tokio::sync::watch;
 

@@ -5,12 +5,12 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 use crate::error::{Code, Error, Result};
-use crate::model::batch::{BuildError, RecordError, RecordFields};
+use crate::model::batch::{BuildError, KafkaBatch, RecordError, RecordFields};
 use crate::model::instruction::{KV_OPERATION, MARKER_REASON, is_removal};
 use crate::model::limits::{BATCH_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX};
 use crate::model::subject::validate_subject;
 use crate::model::{BatchBuilder, Codec, RecordView, Sequence, TimeUs};
-use crate::records::{Batch, Compression, Header, Input, Record, TimestampType, encode_headers, read_headers};
+use crate::records::{Batch, Header, Input, Record, TimestampType, encode_headers, read_headers};
 use crate::service::StreamView;
 use crate::topic_config::uses_append_time;
 use crate::wire::kafka::{
@@ -25,6 +25,8 @@ const LONG_KEY: &str = "Mainstem-Kafka-Key";
 const PACKED_HEADERS: &str = "Mainstem-Kafka-Headers";
 /// The item of [`FLAGS`] for an imported record whose timestamp is the append time of its former broker.
 const APPEND_TIME: &str = "t";
+/// Smaller batches are converted, so that a fetch can merge them.
+const UNCONVERTED_BYTES_MIN: usize = 1 << 10;
 /// A null value is stored as a delete marker.
 const TOMBSTONE: (&str, &[u8]) = (KV_OPERATION, b"DEL");
 
@@ -119,9 +121,27 @@ impl<'a> Mapping<'a> {
         }
     }
 
-    /// Converts a produced batch.
-    pub fn to_batch(&self, batch: &Batch<'_>) -> Result<Bytes> {
-        let (body, mut builder) = (batch.body(BATCH_BYTES_MAX)?, BatchBuilder::new());
+    /// Returns the default subject, unless the subjects and keys of records depend on each other.
+    pub fn fixed_subject(&self) -> Option<&str> {
+        let spec = &self.stream.spec;
+        let maps_keys = self.is_keyed || spec.compact_by_key || spec.compact_after_us.is_some();
+        (!maps_keys).then_some(&self.subject)
+    }
+
+    /// Returns a produced batch in its stored form. If `may_keep` is set, that has the producer's bytes where possible.
+    pub fn to_batch(&self, batch: &Batch<'_>, may_keep: bool) -> Result<Bytes> {
+        let body = batch.body(BATCH_BYTES_MAX)?;
+        let is_rewritten =
+            self.uses_append_time || self.stream.transform.is_some() || self.stream.codec() != Codec::None;
+        if may_keep
+            && !is_rewritten
+            && body.len() >= UNCONVERTED_BYTES_MIN
+            && let Some(subject) = self.fixed_subject()
+            && let Some(kept) = KafkaBatch::encode(subject, batch, &body)
+        {
+            return Ok(kept);
+        }
+        let mut builder = BatchBuilder::new();
         builder.reserve(std::iter::once(
             body.len() + (self.subject.len() + 16) * body.len().min(batch.count as usize),
         ));
@@ -148,10 +168,9 @@ impl<'a> Mapping<'a> {
 
     /// Returns the codec for the messages of a batch.
     pub fn codec(&self, batch: &Batch<'_>) -> Codec {
-        match (self.stream.codec(), batch.compression) {
-            (Codec::None, Compression::Snappy | Compression::Lz4) => Codec::Lz4,
-            (Codec::None, Compression::Gzip | Compression::Zstd) => Codec::Zstd,
-            (codec, _) => codec,
+        match self.stream.codec() {
+            Codec::None => batch.compression.similar_codec(),
+            codec @ (Codec::Lz4 | Codec::Zstd) => codec,
         }
     }
 

@@ -159,7 +159,7 @@ impl Request<'_> {
         let is_retry = producer.is_some_and(|stamp| pipelines.is_retry((name, index), &stamp));
         let (stream, shard) = partition(topic, index)?;
         let started = Instant::now();
-        let batch = Mapping::new(stream).to_batch(&batch);
+        let batch = Mapping::new(stream).to_batch(&batch, self.service.stores_kafka_batches(stream));
         if started.elapsed() > Duration::from_millis(1) {
             tokio::task::yield_now().await;
         }

@@ -3,6 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
+
+pub use crate::broker::error::ReadError;
+pub use crate::broker::read::reader::{Delivery, UnconvertedBatches};
 pub use crate::consume::offsets::GroupOffsets;
 pub use crate::publish::partition::PartitionBatch;
 pub use crate::read::partition::{PartitionReader, partition_permission};
@@ -62,6 +66,11 @@ impl Service {
             stream.state == v1::StreamState::Active && !stream.is_restoring() && !is_aside
         });
         streams
+    }
+
+    /// Returns whether a stream may store Kafka's batches as they are. Only Kafka's consumers gain from that.
+    pub fn stores_kafka_batches(&self, stream: &StreamView) -> bool {
+        Feature::KafkaBatches.is_active(self.broker.view().feature_level()) && check_retention(stream).is_ok()
     }
 
     pub fn cluster_record(&self) -> pb::ClusterRecord {

@@ -1,7 +1,7 @@
 //! Decodes arbitrary record batches, and checks that their records survive encoding.
 #![no_main]
 
-use mainstem_records::{self as records, Batch, Encoder, Record, RecordError};
+use mainstem_protocol::records::{self, Batch, Encoder, Record, RecordError};
 
 const BYTES_MAX: usize = 1 << 16;
 

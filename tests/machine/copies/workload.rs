@@ -2,11 +2,12 @@
 
 use mainstem::broker::publish::instructions::for_accepted_batch;
 use mainstem::machine::{FEATURE_LEVEL, ItemOutcome};
-use mainstem::model::batch::{BatchBuilder, Codec, RecordFields};
+use mainstem::model::batch::{BatchBuilder, Codec, KafkaBatch, RecordFields};
 use mainstem::model::instruction::TTL;
 use mainstem::model::schedule::SCHEDULE;
 use mainstem_core::wire::internal::v1 as pb;
 use mainstem_core::wire::v1::{ConsumerSpec, RetentionPolicy, StreamSpec};
+use mainstem_protocol::records::{Batch, Encoder, Record};
 use rand::prelude::*;
 
 use super::model::{Cause, Fate, Message};
@@ -57,6 +58,25 @@ impl Kind {
             Self::Stream | Self::WorkQueue | Self::Interest | Self::Timed | Self::Growing => Cause::Removal,
         }
     }
+}
+
+/// Returns the messages in Kafka's encoding, if the listener would store them so.
+fn kafka_batch(messages: &[Message]) -> Option<bytes::Bytes> {
+    let (subject, mut encoder) = (&messages[0].content.subject, Encoder::default());
+    for (offset, message) in (0..).zip(messages) {
+        let content = &message.content;
+        if message.id.is_some() || message.has_ttl || content.is_scheduled || content.subject != *subject {
+            return None;
+        }
+        let record = Record {
+            value: Some(&content.payload),
+            ..Record::default()
+        };
+        encoder.push(offset, &record);
+    }
+    let encoded = encoder.finish(messages.len() as i64 - 1);
+    let batch = Batch::parse(&encoded).unwrap();
+    Some(KafkaBatch::encode(subject, &batch, &batch.body(1 << 20).unwrap()).unwrap())
 }
 
 impl World {
@@ -141,8 +161,12 @@ impl World {
             };
             builder.push(&fields).unwrap();
         }
-        let batch = builder.build(Codec::None).unwrap();
+        let kafka =
+            kafka_batch(&messages).filter(|_| self.kind != Kind::Counters && self.time_us.is_multiple_of(500_000));
+        let batch = kafka.clone().or(builder.build(Codec::None)).unwrap();
         let mut item = pb::PublishItem {
+            // As in the listener, because a copy can have the converted batch.
+            digest: kafka.map(|_| 0),
             instructions: for_accepted_batch(&self.writer().stream, &batch, true),
             batch,
             producer: has_producer.then(|| pb::ProducerStamp {

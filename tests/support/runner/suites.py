@@ -19,7 +19,7 @@ NEED_TOOLS = [
 # `make test` compiles the unit tests of these crates, and these test programs.
 QUICK_CRATES = [
     *("protocol", "client", "core", "storage", "raft", "control", "broker"),
-    *("service", "kafka", "nats", "frontend", "gateway", "node", "records", "import", "cli"),
+    *("service", "kafka", "nats", "frontend", "gateway", "node", "import", "cli"),
 ]
 QUICK_PROGRAMS = ["cluster", "conventions", "node", "simulation"]
 QUICK = [

@@ -108,6 +108,7 @@ fn erased(batch: StoredBatch, holes: Vec<u32>, floor: Sequence) -> Result<pb::Mi
     let mut batch = pb::MirroredBatch::new(batch, holes);
     batch.delete_below(floor.get());
     batch.erase_deleted()?;
+    batch.make_native()?;
     Ok(batch)
 }
 

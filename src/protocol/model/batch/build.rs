@@ -167,7 +167,8 @@ impl BatchBuilder {
         Ok(size as u32)
     }
 
-    fn append(&mut self, fields: &RecordFields<'_>, size: usize) {
+    /// Adds a valid record.
+    pub(super) fn append(&mut self, fields: &RecordFields<'_>, size: usize) {
         let out = &mut self.encoded;
         let begin = out.len();
         out.reserve(RECORD_PREFIX_BYTES + size);
@@ -291,8 +292,8 @@ impl BatchBuilder {
             Codec::Zstd => compress_zstd(&encoded[HEADER_BYTES..]),
         };
         Some(match smaller {
-            Some(compressed) => seal(compressed, version, codec, count, body_bytes),
-            None => seal(encoded, version, Codec::None, count, body_bytes),
+            Some(compressed) => seal(compressed, (version, 0), codec, count, body_bytes),
+            None => seal(encoded, (version, 0), Codec::None, count, body_bytes),
         })
     }
 }
@@ -325,7 +326,7 @@ pub fn erased_batch(count: u32) -> Option<Bytes> {
     encoded.push((extra % 255) as u8);
     encoded.push((record.len() << 4) as u8);
     encoded.extend_from_slice(record);
-    Some(seal(encoded, VERSION, Codec::Lz4, count, body_bytes))
+    Some(seal(encoded, (VERSION, 0), Codec::Lz4, count, body_bytes))
 }
 
 /// Compresses `body`, reserving space for the header. Returns `None` if compression does not shrink it.

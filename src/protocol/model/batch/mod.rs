@@ -3,6 +3,7 @@
 //! This is the hottest code path: every published and delivered message passes through it.
 
 mod build;
+mod kafka;
 mod position;
 mod record;
 mod skeleton;
@@ -17,6 +18,8 @@ use super::limits::{
 use super::subject::SubjectError;
 
 pub use build::{BatchBuilder, BuildError, RecordFields, content_bytes, erased_batch, subject_field_bytes};
+#[doc(hidden)]
+pub use kafka::KafkaBatch;
 pub use record::{Headers, RecordBrief, RecordView};
 pub use view::{BatchView, Briefs, Records, encoded_records, select_few};
 
@@ -32,6 +35,9 @@ const MAGIC: [u8; 2] = *b"MB";
 const VERSION: u8 = 1;
 /// The format version of a batch in which at least one record has [`FLAG_LONG_SUBJECT`].
 const VERSION_LONG_SUBJECTS: u8 = 2;
+
+/// The flag of a [`KafkaBatch`].
+const FLAG_KAFKA: u32 = 1;
 
 const FLAG_KEY: u8 = 1;
 const FLAG_MESSAGE_ID: u8 = 2;
@@ -190,6 +196,9 @@ pub struct BatchHeader {
     pub count: u32,
     /// The size of the decompressed body.
     pub body_bytes: u32,
+    /// Whether this is a [`KafkaBatch`]. The other fields then describe the converted batch.
+    #[doc(hidden)]
+    pub is_kafka: bool,
     crc: u32,
 }
 
@@ -214,7 +223,8 @@ impl BatchHeader {
         }
         let codec = Codec::from_code(header[3]).ok_or(BatchError::Codec { found: header[3] })?;
         let (count, stored, body_bytes, flags) = (word(4), word(8), word(12), word(16));
-        if flags != 0 {
+        let is_kafka = flags == FLAG_KAFKA;
+        if flags != 0 && !is_kafka {
             return Err(BatchError::Flags { found: flags });
         }
         if count == 0 || count as usize > BATCH_RECORDS_MAX {
@@ -229,7 +239,7 @@ impl BatchHeader {
         if body_bytes as usize > BATCH_BODY_BYTES_MAX {
             return Err(BatchError::BodyTooLarge { bytes: body_bytes });
         }
-        if codec == Codec::None && body_bytes != stored {
+        if codec == Codec::None && !is_kafka && body_bytes != stored {
             return Err(BatchError::DecompressedLength {
                 declared: body_bytes,
                 found: body.len(),
@@ -239,6 +249,7 @@ impl BatchHeader {
             codec,
             count,
             body_bytes,
+            is_kafka,
             crc: word(20),
         })
     }
@@ -258,7 +269,7 @@ fn batch_crc(encoded: &[u8]) -> u32 {
 }
 
 /// Fills in the header, for which the first [`HEADER_BYTES`] of `encoded` are reserved.
-fn seal(mut encoded: Vec<u8>, version: u8, codec: Codec, count: u32, body_bytes: usize) -> Bytes {
+fn seal(mut encoded: Vec<u8>, (version, flags): (u8, u32), codec: Codec, count: u32, body_bytes: usize) -> Bytes {
     let stored = (encoded.len() - HEADER_BYTES) as u32;
     encoded[..2].copy_from_slice(&MAGIC);
     encoded[2] = version;
@@ -266,7 +277,7 @@ fn seal(mut encoded: Vec<u8>, version: u8, codec: Codec, count: u32, body_bytes:
     encoded[4..8].copy_from_slice(&count.to_le_bytes());
     encoded[8..12].copy_from_slice(&stored.to_le_bytes());
     encoded[12..16].copy_from_slice(&(body_bytes as u32).to_le_bytes());
-    encoded[16..20].copy_from_slice(&0u32.to_le_bytes());
+    encoded[16..20].copy_from_slice(&flags.to_le_bytes());
     let crc = batch_crc(&encoded);
     encoded[20..24].copy_from_slice(&crc.to_le_bytes());
     Bytes::from(encoded)

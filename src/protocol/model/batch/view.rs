@@ -2,21 +2,25 @@
 
 use std::cell::RefCell;
 use std::ops::Range;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 
+use super::kafka::KafkaBriefs;
 use super::{
-    BATCH_BYTES_MAX, BatchBuilder, BatchError, BatchHeader, CONTENT_BYTES_MIN, Codec, FLAG_LONG_SUBJECT, HEADER_BYTES,
-    MESSAGE_BYTES_MAX, RECORD_PREFIX_BYTES, RecordBrief, RecordError, RecordView, VERSION_LONG_SUBJECTS, batch_crc,
-    has_long_subjects, record,
+    BATCH_BYTES_MAX, BatchBuilder, BatchError, BatchHeader, CONTENT_BYTES_MIN, Codec, FLAG_KAFKA, FLAG_LONG_SUBJECT,
+    HEADER_BYTES, KafkaBatch, MESSAGE_BYTES_MAX, RECORD_PREFIX_BYTES, RecordBrief, RecordError, RecordView,
+    VERSION_LONG_SUBJECTS, batch_crc, has_long_subjects, record,
 };
+use crate::model::TimeUs;
 use crate::model::subject::validate_subject;
 
 /// A parsed batch. Holds the encoded bytes and the decompressed body.
 #[derive(Debug, Clone)]
 pub struct BatchView {
     encoded: Bytes,
-    body: Bytes,
+    /// A [`KafkaBatch`] is converted when its records are first needed.
+    body: OnceLock<Bytes>,
     header: BatchHeader,
 }
 
@@ -24,6 +28,10 @@ impl BatchView {
     /// Parses and fully validates a batch. Use this for untrusted bytes.
     pub fn parse(encoded: Bytes) -> Result<Self, BatchError> {
         let header = BatchHeader::peek(&encoded)?;
+        // Its summary could be forged.
+        if header.is_kafka {
+            return Err(BatchError::Flags { found: FLAG_KAFKA });
+        }
         let crc = batch_crc(&encoded);
         if crc != header.crc {
             return Err(BatchError::Crc {
@@ -46,8 +54,19 @@ impl BatchView {
     }
 
     fn open(encoded: Bytes, header: BatchHeader) -> Result<Self, BatchError> {
-        let body = decompress(&encoded, &header)?.unwrap_or_else(|| encoded.slice(HEADER_BYTES..));
+        let body = if header.is_kafka {
+            OnceLock::new()
+        } else {
+            let decompressed = decompress(&encoded, &header)?;
+            decompressed.unwrap_or_else(|| encoded.slice(HEADER_BYTES..)).into()
+        };
         Ok(Self { encoded, body, header })
+    }
+
+    /// Returns the parts of a batch that keeps Kafka's encoding.
+    #[doc(hidden)]
+    pub fn kafka(&self) -> Option<KafkaBatch<'_>> {
+        self.header.is_kafka.then(|| KafkaBatch::of(&self.encoded))?
     }
 
     fn check_records(&self) -> Result<(), BatchError> {
@@ -115,7 +134,7 @@ impl BatchView {
 
     /// Returns the size of the decompressed body.
     pub fn body_bytes(&self) -> usize {
-        self.body.len()
+        self.header.body_bytes as usize
     }
 
     /// Returns the total size of the messages.
@@ -144,19 +163,30 @@ impl BatchView {
 
     /// Iterates over the [`RecordBrief`] of each record, in order.
     pub fn briefs(&self) -> Briefs<'_> {
-        Briefs { raws: self.raws() }
+        Briefs(match self.kafka() {
+            Some(kafka) => BriefSource::Summary(kafka.briefs()),
+            None => BriefSource::Records(self.raws()),
+        })
     }
 
-    /// Iterates over the event time of each record, in order. Stops at an invalid record.
+    /// Returns the highest event time, and whether some record has none. Stops at an invalid record.
     #[doc(hidden)]
-    pub fn event_times(&self) -> impl Iterator<Item = Option<crate::model::TimeUs>> {
+    pub fn highest_event_time(&self) -> (Option<TimeUs>, bool) {
+        if let Some(kafka) = self.kafka() {
+            return (Some(kafka.highest_time), false);
+        }
         self.raws()
             .map_while(|raw| record::decode_event_time(&raw.ok()?.1[RECORD_PREFIX_BYTES..]).ok())
+            .fold((None, false), |(highest, has_none), time| {
+                (highest.max(time), has_none || time.is_none())
+            })
     }
 
     fn raws(&self) -> RawRecords<'_> {
+        // After a failed conversion, the iterator reports the missing records.
+        let convert = || decompress(&self.encoded, &self.header).ok().flatten();
         RawRecords {
-            rest: &self.body,
+            rest: self.body.get_or_init(|| convert().unwrap_or_default()),
             position: 0,
             count: self.header.count,
         }
@@ -285,6 +315,11 @@ impl BatchView {
 /// [`BatchView::trusted`], this is for bytes that were validated earlier.
 pub fn select_few(encoded: &[u8], mut wanted: impl FnMut(u32, &[u8]) -> bool) -> Result<Option<Bytes>, BatchError> {
     let header = BatchHeader::peek(encoded)?;
+    if let Some(kafka) = KafkaBatch::of(encoded) {
+        // All records have one subject, so a selection would need a conversion and save little.
+        let has_match = (0..header.count).any(|position| wanted(position, kafka.subject.as_bytes()));
+        return Ok((!has_match).then(Bytes::new));
+    }
     let decompressed = decompress(encoded, &header)?;
     let raws = RawRecords {
         rest: decompressed.as_deref().unwrap_or(&encoded[HEADER_BYTES..]),
@@ -428,8 +463,12 @@ impl<'a> Iterator for Records<'a> {
 
 /// An iterator over the [`RecordBrief`]s of a batch.
 #[derive(Debug, Clone)]
-pub struct Briefs<'a> {
-    raws: RawRecords<'a>,
+pub struct Briefs<'a>(BriefSource<'a>);
+
+#[derive(Debug, Clone)]
+enum BriefSource<'a> {
+    Records(RawRecords<'a>),
+    Summary(KafkaBriefs<'a>),
 }
 
 impl<'a> Iterator for Briefs<'a> {
@@ -437,7 +476,11 @@ impl<'a> Iterator for Briefs<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        let (position, raw) = match self.raws.next()? {
+        let raws = match &mut self.0 {
+            BriefSource::Records(raws) => raws,
+            BriefSource::Summary(briefs) => return briefs.next(),
+        };
+        let (position, raw) = match raws.next()? {
             Ok(found) => found,
             Err(error) => return Some(Err(error)),
         };
@@ -450,8 +493,7 @@ impl<'a> Iterator for Briefs<'a> {
                 message_id,
             })),
             Err(error) => {
-                self.raws.rest = &[];
-                self.raws.position = self.raws.count;
+                (raws.rest, raws.position) = (&[], raws.count);
                 Some(Err(BatchError::Record { position, error }))
             }
         }
@@ -460,6 +502,10 @@ impl<'a> Iterator for Briefs<'a> {
 
 /// Decompresses the body of a batch. Returns `None` if it is not compressed.
 fn decompress(encoded: &[u8], header: &BatchHeader) -> Result<Option<Bytes>, BatchError> {
+    if header.is_kafka {
+        let kafka = KafkaBatch::of(encoded).ok_or(BatchError::Flags { found: FLAG_KAFKA })?;
+        return Ok(Some(kafka.to_native(Codec::None)?.slice(HEADER_BYTES..)));
+    }
     match header.codec {
         Codec::None => Ok(None),
         Codec::Lz4 => decompress_lz4(&encoded[HEADER_BYTES..], header.body_bytes).map(Some),

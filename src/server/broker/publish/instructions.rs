@@ -166,7 +166,10 @@ pub fn for_stored_batch(
     if !has_ttls && !has_schedules {
         return None;
     }
-    let view = BatchView::trusted(batch.clone()).ok()?;
+    // A batch that keeps Kafka's encoding has no such headers.
+    let view = BatchView::trusted(batch.clone())
+        .ok()
+        .filter(|view| view.kafka().is_none())?;
     let mut builder = InstructionsBuilder::default();
     for record in view.records().map_while(Result::ok) {
         let default_ttl = delete_marker_ttl(stream, record.headers);

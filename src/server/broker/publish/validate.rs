@@ -10,7 +10,7 @@ use crate::base::abbreviate_list;
 use crate::base::clock::Clock;
 use crate::control::view::StreamView;
 use crate::error::PublishError;
-use crate::model::batch::{BatchError, BatchHeader, BatchView, RecordError, RecordView};
+use crate::model::batch::{BatchError, BatchHeader, BatchView, KafkaBatch, RecordError, RecordView};
 use crate::model::limits::{MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_MAX};
 use crate::model::partition::Partitioning;
 use crate::model::subject::{SubjectError, validate_subject};
@@ -97,6 +97,12 @@ pub fn validate_batch(
     let view = parsed.map_err(|e| map_parse_error(batch, e))?;
     let sharded = stream.shards.len() > 1 && !stream.spec.explicit_shards;
     let max = message_bytes_max(stream);
+    if let Some(kafka) = view.kafka()
+        && !sharded
+        && is_valid_by_summary(stream, &kafka, restriction.as_mut())
+    {
+        return Ok(None);
+    }
     let has_indirect_subjects = stream.spec.allow_rollup || stream.spec.allow_schedules;
     // Consecutive records usually share a subject, which needs to be checked only once.
     let mut checked = "";
@@ -132,6 +138,24 @@ pub fn validate_batch(
     }
     check_size_with_totals(stream, batch)?;
     wrong.map_or(Ok(instructions.instructions()), Err)
+}
+
+/// Returns `true` if the summary shows that the stream accepts every record. The records differ only in their sizes and
+/// keys, because none has a header that the server interprets.
+fn is_valid_by_summary(stream: &StreamView, batch: &KafkaBatch<'_>, restriction: Option<&mut Restriction<'_>>) -> bool {
+    let largest_without_key = RecordView {
+        position: 0,
+        subject: batch.subject,
+        key: None,
+        message_id: None,
+        event_time: Some(batch.highest_time),
+        headers: Default::default(),
+        payload: &[],
+        raw: &[],
+        size: batch.briefs().flatten().map(|brief| brief.size).max().unwrap_or(0),
+    };
+    let checks_keys = stream.spec.compact_after_us.is_some();
+    !checks_keys && check_record(stream, &largest_without_key, message_bytes_max(stream), "", restriction).is_ok()
 }
 
 /// Checks that the stream accepts a record. `checked` is a subject that has already passed validation.

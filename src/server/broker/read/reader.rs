@@ -11,6 +11,7 @@ mod delivery;
 mod end;
 mod fill;
 mod history;
+mod kafka;
 mod matches;
 mod offloaded;
 mod scan;
@@ -35,6 +36,7 @@ pub use codecs::Codecs;
 pub use compacted::ALL_MARKERS;
 pub(crate) use deletions::Intact;
 pub use delivery::{Delivery, OwnedRecord};
+pub use kafka::UnconvertedBatches;
 pub(crate) use watch::expired_marker;
 
 use super::lookup::{Consistency, replica_unavailable};
@@ -175,6 +177,7 @@ pub struct ShardReader {
     decoding: bool,
     /// Batches with any other codec are delivered uncompressed.
     codecs: Codecs,
+    unconverted: Option<Box<UnconvertedBatches>>,
     consistency: Consistency,
     watch: Option<Box<Watch>>,
     matches: Option<Box<matches::Matches>>,
@@ -213,6 +216,7 @@ impl ShardReader {
             skip_scheduled: false,
             decoding: false,
             codecs: Codecs::ALL,
+            unconverted: None,
             consistency: Consistency::Linearizable,
             watch: None,
             matches: None,
@@ -503,6 +507,7 @@ impl ShardReader {
     /// Examines the batch at the reader's position. Retention may have removed the batch since `at` was sampled, or
     /// since the batch was read ahead.
     fn examine_next(&mut self, at: &Positions, messages: u64, bytes: u64) -> Result<Found, ReadError> {
+        self.convert_next()?;
         let Some(ahead) = self.ahead.front() else {
             return Ok(Found::Trimmed(at.tail));
         };

@@ -11,6 +11,7 @@ pub(crate) mod source;
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt as _, try_unfold};
+use mainstem_protocol::feature::Feature;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -42,6 +43,8 @@ struct Feed {
     first: Option<pb::FollowFrame>,
     /// The receiving cluster mirrors the stream, and does not only use it as a source.
     is_for_mirror: bool,
+    /// The receiving cluster can store batches in Kafka's encoding.
+    accepts_kafka_batches: bool,
     /// The receiving cluster has asked for the shard's consumers.
     wants_consumers: bool,
     /// `None` unless the consumers are wanted and this cluster's version supports them.
@@ -122,6 +125,7 @@ pub(super) async fn follow(
         pacer: local.pacer.clone(),
         first: None,
         is_for_mirror: !request.gathers,
+        accepts_kafka_batches: Feature::KafkaBatches.is_active(request.feature_level),
         removal: stream.removal.clone(),
         growth: stream.reshaping.clone(),
         wants_consumers: request.consumers && !is_over && !request.gathers,
@@ -203,10 +207,15 @@ impl Feed {
     }
 
     async fn next(&mut self) -> Result<Option<pb::FollowFrame>, ServiceError> {
-        match self.next_change().await? {
-            Some(frame) => Ok(Some(self.changes.with_dedup(frame).await?)),
-            None => Ok(None),
+        let Some(frame) = self.next_change().await? else {
+            return Ok(None);
+        };
+        let mut frame = self.changes.with_dedup(frame).await?;
+        if !self.accepts_kafka_batches {
+            let converted = frame.batches.iter_mut().try_for_each(pb::MirroredBatch::make_native);
+            converted.map_err(|error| ReadError::Storage(error.to_string()))?;
         }
+        Ok(Some(frame))
     }
 
     async fn next_change(&mut self) -> Result<Option<pb::FollowFrame>, ServiceError> {

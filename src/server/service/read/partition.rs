@@ -14,7 +14,7 @@ use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
 use crate::broker::read::lookup::Consistency;
-use crate::broker::read::reader::{ShardReader, Step};
+use crate::broker::read::reader::{Delivery, ShardReader, Step, UnconvertedBatches};
 use crate::control::view::ShardPlace;
 use crate::model::{RecordView, Sequence, TimeUs};
 use crate::raft::Positions;
@@ -226,10 +226,33 @@ impl PartitionReader {
         bytes_max: usize,
         mut each: impl FnMut(Sequence, TimeUs, &RecordView<'_>) -> usize + Send,
     ) -> Result<BytePermit, ServiceError> {
+        let visit = |delivery: &Delivery| {
+            let mut used = 0;
+            delivery.visit(|sequence, record| used += each(sequence, delivery.append_time, record))?;
+            Ok(used)
+        };
+        self.read_batches(bytes_max, None, visit).await
+    }
+
+    /// Like [`read`](Self::read), but calls `each` with batches. The last one can exceed `bytes_max` if it is `unconverted`.
+    pub async fn read_batches(
+        &mut self,
+        bytes_max: usize,
+        mut unconverted: Option<UnconvertedBatches>,
+        mut each: impl FnMut(&Delivery) -> Result<usize, ReadError> + Send,
+    ) -> Result<BytePermit, ServiceError> {
         let handler = self.handler.clone();
         let (admission, broker) = (&handler.admission, &handler.broker);
-        let bytes_max = (bytes_max as u64).min(self.context.pace_read().await);
+        let allowed = self.context.pace_read().await;
+        let bytes_max = allowed.min(bytes_max as u64);
         self.read_ahead = None;
+        // Neither read-ahead nor large batches must displace responses.
+        let has_spare_memory = || admission.read_memory.free() > admission.read_memory.limit() / 2;
+        if let Some(batches) = &mut unconverted {
+            let affordable = if has_spare_memory() { allowed } else { bytes_max };
+            batches.bytes_max = affordable.min(batches.bytes_max as u64) as usize;
+        }
+        self.reader.set_unconverted(unconverted);
         let mut memory = admission.reserve_memory(bytes_max as usize)?;
         let (mut started, mut messages, mut used, mut has_waited) = (Instant::now(), 0, 0, false);
         // Stop early, because the last step would split a batch for a few bytes.
@@ -248,7 +271,7 @@ impl PartitionReader {
             match step.map_err(|error| broker.replicas().record_damage(self.reader.shard(), error))? {
                 Step::Deliver(delivery) => {
                     messages += delivery.messages;
-                    delivery.visit(|sequence, record| used += each(sequence, delivery.append_time, record))?;
+                    used += each(&delivery)?;
                 }
                 // Replacements and TTLs also move the first retained sequence. A reset would skip the current values.
                 Step::Truncated { from, .. }
@@ -267,8 +290,7 @@ impl PartitionReader {
         }
         self.confirmed().await?;
         admission.resize_permit(&mut memory, used)?;
-        // Read-ahead must not displace responses.
-        if admission.read_memory.free() > admission.read_memory.limit() / 2 {
+        if has_spare_memory() {
             self.read_ahead = admission.read_memory.try_acquire(self.reader.ahead_bytes());
         }
         if self.read_ahead.is_none() {

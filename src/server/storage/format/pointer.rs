@@ -106,7 +106,7 @@ impl Pointer {
 /// Divides an uncompressed batch at record boundaries.
 fn divide(batch: &[u8]) -> Option<Vec<Block>> {
     let header = BatchHeader::peek(batch).ok()?;
-    if header.codec != Codec::None {
+    if header.codec != Codec::None || header.is_kafka {
         return None;
     }
     let block_bytes = BLOCK_BYTES_MIN.max(batch.len().div_ceil(BLOCKS_MAX));

@@ -133,7 +133,9 @@ impl StateBatch {
     }
 
     fn delete(&mut self, key: &Key<'_>) {
-        self.writes.delete(key.encode());
+        self.key.clear();
+        key.encode_into(&mut self.key);
+        self.writes.delete(&self.key);
     }
 
     fn delete_range(&mut self, (from, to): KeyRange) {

@@ -170,6 +170,15 @@ impl Connection {
 
     /// Fetches once, with the default sizes of Kafka's clients, and advances `offset`.
     pub async fn fetch(&mut self, topic: &str, partition: i32, offset: &mut i64) -> Result<Vec<Record>> {
+        let (mut batches, mut records) = (self.fetch_batches(topic, partition, offset).await?, Vec::new());
+        while !batches.is_empty() {
+            records.extend(RecordBatchDecoder::decode(&mut batches).unwrap().records);
+        }
+        Ok(records)
+    }
+
+    /// Like [`fetch`](Self::fetch), but does not decode the records.
+    pub async fn fetch_batches(&mut self, topic: &str, partition: i32, offset: &mut i64) -> Result<Bytes> {
         let partition = FetchPartition::default()
             .with_partition(partition)
             .with_fetch_offset(*offset)
@@ -183,13 +192,15 @@ impl Connection {
             .with_topics(vec![topic]);
         let data = self.call(12, request).await?.responses.remove(0).partitions.remove(0);
         check(data.error_code)?;
-        let (mut batches, mut records) = (data.records.unwrap_or_default(), Vec::new());
-        while !batches.is_empty() {
-            let (first, last_delta) = ((&batches[..]).get_i64(), (&batches[23..]).get_i32());
-            *offset = first + i64::from(last_delta) + 1;
-            records.extend(RecordBatchDecoder::decode(&mut batches).unwrap().records);
+        let batches = data.records.unwrap_or_default();
+        let mut rest = &batches[..];
+        while !rest.is_empty() {
+            let last_delta = (&rest[23..]).get_i32();
+            *offset = rest.get_i64() + i64::from(last_delta) + 1;
+            let length = rest.get_u32();
+            rest.advance(length as usize);
         }
-        Ok(records)
+        Ok(batches)
     }
 
     pub async fn read_all(&mut self, topic: &str, partition: i32) -> Result<Vec<Record>> {

@@ -254,7 +254,7 @@ impl MirrorApplier<'_> {
             let superseded = self.superseded(view, subjects, mirror.floor)?;
             self.store.delete_ranges(view, sink, superseded)?;
         }
-        self.store.put_postings(sink, self.config, subjects, base);
+        self.store.put_postings(sink, self.config, subjects, base, &[]);
         self.retention.flush_ttls(sink, self.store.shard(), base);
         self.schedules.flush(sink, self.store.shard(), base);
         self.dedup

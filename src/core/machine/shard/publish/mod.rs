@@ -204,8 +204,8 @@ impl ShardMachine {
         let (store, epoch_start) = (&mut self.store, self.mirror.epoch_start());
         self.rollups.remove_replaced(view, sink, store)?;
         self.schedules.drop_replaced(view, sink, store, subjects, base)?;
-        store.keep_newest(view, sink, &self.config, epoch_start, subjects, base)?;
-        store.put_postings(sink, &self.config, subjects, base);
+        let stale = store.keep_newest(view, sink, &self.config, epoch_start, subjects, base)?;
+        store.put_postings(sink, &self.config, subjects, base, &stale);
         self.retention.flush_ttls(sink, store.shard(), base);
         self.schedules.flush(sink, store.shard(), base);
         self.dedup

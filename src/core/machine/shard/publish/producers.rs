@@ -9,6 +9,7 @@ mod stored;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use bytes::Bytes;
+use mainstem_protocol::feature::Feature;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::machine::migrate::FrozenRule;
@@ -345,7 +346,8 @@ impl Producers {
     ///
     /// Every producer is kept for a minimum time. An attempt of its first batch may still be in flight, and would be
     /// stored a second time if it arrived after the eviction. The minimum time is longer for a producer with an open
-    /// session, because it may still retry the batch.
+    /// session, because it may still retry the batch. A Kafka producer never closes its session, so it is the last
+    /// choice after the shorter time.
     fn evict_one(&mut self, now: TimeUs, limits: ProducerLimits) -> bool {
         if !FrozenRule::ProducerEviction.is_active(limits.level) {
             return false;
@@ -356,7 +358,14 @@ impl Producers {
         let closed = self.closed.first().copied().filter(is_over);
         let is_idle = |&(time, _): &(TimeUs, u64)| time.plus_us(limits.idle_us / PRODUCER_IDLE_PARTS) <= limits.slowest;
         let idle = || self.by_time.first().copied().filter(is_idle);
-        let Some((time, id)) = closed.or_else(idle) else {
+        let is_kafka = |(_, id): &(TimeUs, u64)| self.get(*id).is_some_and(|(epoch, _)| counts_records(epoch));
+        let kafka = || {
+            let mut over = self.by_time.iter().copied().take_while(is_over);
+            Feature::KafkaEviction
+                .is_active(limits.level)
+                .then(|| over.find(is_kafka))?
+        };
+        let Some((time, id)) = closed.or_else(idle).or_else(kafka) else {
             return false;
         };
         self.remove(time, id);

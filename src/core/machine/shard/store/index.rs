@@ -18,6 +18,16 @@ use crate::wire::internal::v1 as pb;
 /// subject and its starting sequence.
 pub(crate) type Postings = BTreeMap<(String, Sequence), Vec<u64>>;
 
+/// A subject index entry whose messages the current log entry has replaced.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StalePosting {
+    /// The position of its subject in [`Subjects::sorted`].
+    pub position: usize,
+    pub base: Sequence,
+    /// Its newest message that had not been deleted earlier.
+    pub last: Sequence,
+}
+
 impl MessageStore {
     /// Returns the last retained message of `subject`, as of the previous log entry. Wildcards are not expanded.
     pub fn last_by_subject(&self, view: &dyn ShardView, subject: &str) -> Result<Option<Sequence>, ViewError> {
@@ -76,15 +86,22 @@ impl MessageStore {
         self.last_messages.clear();
     }
 
-    /// Writes one subject index entry for each subject of a log entry.
+    /// Writes one subject index entry for each subject of a log entry, and drops the `stale` ones. The storage engine
+    /// inserts adjacent keys much faster than keys in two passes.
     pub fn put_postings(
         &self,
         sink: &mut dyn ShardSink,
         config: &pb::ShardConfig,
         subjects: &mut Subjects,
         base: Sequence,
+        stale: &[StalePosting],
     ) {
-        for (subject, offsets, size) in subjects.sorted() {
+        // Entries before the first retained sequence are dropped together with their batches.
+        let mut stale = stale.iter().filter(|old| old.last >= self.floor).peekable();
+        for (position, (subject, offsets, size)) in subjects.sorted().enumerate() {
+            while let Some(old) = stale.next_if(|old| old.position == position) {
+                sink.drop_posting(self.shard, subject, old.base);
+            }
             if let Some(location) = self.location_of_last(config, base, offsets, size) {
                 sink.put_located_posting(self.shard, subject, base, offsets, location);
                 continue;

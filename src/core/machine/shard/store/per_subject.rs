@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
 
+use super::index::StalePosting;
 use super::{MessageStore, single};
 use crate::machine::outcome::Duplicate;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
@@ -28,6 +29,8 @@ impl MessageStore {
 
     /// Deletes the oldest messages of each subject in `subjects` until `max_per_subject` is met. The new messages start
     /// at sequence `base` and are not in the subject index yet. The current writer epoch begins at `epoch_start`.
+    ///
+    /// Returns the subject index entries that [`put_postings`](Self::put_postings) must drop.
     pub fn keep_newest(
         &mut self,
         view: &dyn ShardView,
@@ -36,17 +39,18 @@ impl MessageStore {
         epoch_start: Sequence,
         subjects: &mut Subjects,
         base: Sequence,
-    ) -> Result<(), ViewError> {
+    ) -> Result<Vec<StalePosting>, ViewError> {
         let max = config.max_per_subject as usize;
         // A due message cannot be rejected, so it exceeds the limit instead of replacing another one.
         if max == 0 || (config.discard_new_per_subject && config.allow_schedules) {
-            return Ok(());
+            return Ok(Vec::new());
         }
-        let (mut gone, mut known) = (Vec::new(), Vec::new());
+        let (mut gone, mut known, mut stale) = (Vec::new(), Vec::new(), Vec::new());
         // Counter streams do not use the cache. Their totals are written into the batches, so the stored message sizes
         // differ from the sizes that were sent.
         let is_cached = max == 1 && !config.counters;
-        for (subject, all, size) in subjects.sorted() {
+        for (position, (subject, all, size)) in subjects.sorted().enumerate() {
+            let mut drop_posting = |base, last| stale.push(StalePosting { position, base, last });
             // In a log entry with mirrored data, some messages may have been deleted before they arrived.
             let is_deleted = |offset: &u32| self.is_deleted_now(base.plus(u64::from(*offset)));
             let offsets: Cow<'_, [u32]> = if !self.written.holes.is_empty() && all.iter().any(is_deleted) {
@@ -68,7 +72,7 @@ impl MessageStore {
                 Some(last) if last.sequence >= epoch_start => {
                     gone.push(single(last.sequence));
                     known.push(last);
-                    sink.drop_posting(self.shard, subject, last.posting);
+                    drop_posting(last.posting, last.sequence);
                     continue;
                 }
                 Some(_) | None => {}
@@ -86,18 +90,29 @@ impl MessageStore {
                 // The subject index entry has no retained messages left, so drop it to speed up later lookups. An
                 // entry from before the limit was lowered may still list excess messages.
                 if old.is_last && old.posting.get() >= self.excess.end {
-                    sink.drop_posting(self.shard, subject, old.posting);
+                    drop_posting(old.posting, old.sequence);
                 }
             }
         }
         if gone.is_empty() {
-            return Ok(());
+            return Ok(stale);
         }
+        gone.sort_unstable_by_key(|one| one.start);
+        // Keys that are overwritten in turn free the oldest messages, and one trim removes all of those.
+        let floor = self.floor.get();
+        let oldest = gone
+            .iter()
+            .zip(floor..)
+            .take_while(|(one, next)| one.start == *next)
+            .count();
+        let trimmed = floor..floor + oldest as u64;
+        known.retain(|last| last.sequence.get() >= trimmed.end);
         known.sort_unstable_by_key(|last| last.sequence);
-        self.delete_located(view, sink, gone.clone(), &known)?;
+        let ranges = [&[trimmed], &gone[oldest..]].concat();
+        self.delete_located(view, sink, ranges, &known)?;
         gone.iter()
             .for_each(|one| self.last_messages.replaced(Sequence::new(one.start)));
-        Ok(())
+        Ok(stale)
     }
 
     /// Returns the position of the first record in a batch that would exceed its subject's message limit.

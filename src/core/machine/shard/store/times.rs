@@ -26,11 +26,8 @@ impl MessageStore {
         if !FrozenRule::TimeIndex.is_active(self.level()) {
             return;
         }
-        let (mut highest, mut has_event_time) = (0, false);
-        for time in view.event_times() {
-            has_event_time |= time.is_some();
-            highest = highest.max(time.unwrap_or(batch.append_time).get());
-        }
+        let (event_time, uses_append_time) = view.highest_event_time();
+        let highest = event_time.max(uses_append_time.then_some(batch.append_time));
         let (base, end) = (batch.base.get(), batch.end().get());
         let empty = |from| pb::TimeIndex {
             from,
@@ -38,7 +35,7 @@ impl MessageStore {
             ..pb::TimeIndex::default()
         };
         // Until then, the append times of the batches are index enough.
-        let Some(mut index) = self.time_index.or(has_event_time.then(|| empty(base))) else {
+        let Some(mut index) = self.time_index.or(event_time.map(|_| empty(base))) else {
             return;
         };
         if index.open_bytes >= RANGE_BYTES || end - index.open_from > u64::from(u32::MAX) {
@@ -49,7 +46,7 @@ impl MessageStore {
         }
         index.open_upto = end;
         index.open_bytes += view.message_bytes();
-        index.open_max_us = index.open_max_us.max(highest);
+        index.open_max_us = index.open_max_us.max(highest.map_or(0, TimeUs::get));
         self.time_index = Some(index);
     }
 }

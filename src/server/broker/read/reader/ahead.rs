@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
+
 use super::{Delivery, Prefetched, ShardReader, Source};
 use crate::model::Sequence;
 use crate::model::batch::BatchHeader;
@@ -47,6 +49,14 @@ impl ReadAhead {
         self.batches.push_front(first);
     }
 
+    /// Replaces the encoding of the first batch.
+    pub fn replace_front(&mut self, encoded: Bytes) {
+        if let Some(first) = self.batches.front_mut() {
+            self.bytes = self.bytes - first.batch.batch.len() + encoded.len();
+            first.batch.batch = encoded;
+        }
+    }
+
     pub fn pop_front(&mut self) -> Option<Prefetched> {
         let first = self.batches.pop_front()?;
         self.bytes -= first.batch.batch.len();
@@ -79,7 +89,9 @@ impl ShardReader {
         // Only a step detects that the reader has missed an expired delete marker.
         let may_skip_deleted = (self.watch.is_none() && self.compacted.is_none()) || self.is_in_snapshot();
         for _ in 0..batches {
-            let Some(ahead) = self.ahead.front() else { break };
+            let (Ok(()), Some(ahead)) = (self.convert_next(), self.ahead.front()) else {
+                break;
+            };
             let batch = &ahead.batch;
             // Batches without a match count too, which bounds the work.
             let decoded = BatchHeader::peek(&batch.batch).map_or(0, |header| header.body_bytes as usize);

@@ -2,7 +2,7 @@
 
 use super::{Delivery, Prefetched, ShardReader, damaged};
 use crate::error::ReadError;
-use crate::model::batch::{BatchHeader, BatchView, Codec, HEADER_BYTES};
+use crate::model::batch::{BatchHeader, BatchView, Codec, HEADER_BYTES, KafkaBatch};
 use crate::model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 use crate::model::schedule::waits;
 use crate::model::{Sequence, StoredBatch};
@@ -52,7 +52,11 @@ impl ShardReader {
         let end = batch.end().min(self.until);
         let wanted = end.since(from);
         let header = BatchHeader::peek(&batch.batch).map_err(damaged)?;
-        let is_accepted = self.codecs.contains(header.codec);
+        let is_accepted = if header.is_kafka {
+            KafkaBatch::of(&batch.batch).is_some_and(|kafka| self.accepts_unconverted(&kafka))
+        } else {
+            self.codecs.contains(header.codec)
+        };
         let size = if self.decoding {
             header.body_bytes as usize
         } else {
@@ -62,7 +66,7 @@ impl ShardReader {
         // A record that the reader must not see may have been deleted, so its bytes must not leave the node.
         let is_complete = from <= batch.base && end == batch.end() && holes.is_empty() && batch.rejected.is_empty();
         let is_unfiltered = !may_skip && self.filters.is_none() && self.only.is_empty() && !self.is_in_snapshot();
-        let fits = wanted <= messages && size as u64 <= bytes;
+        let fits = wanted <= messages && (size as u64 <= bytes || header.is_kafka);
         let delivery = Delivery {
             base: batch.base,
             append_time: batch.append_time,

@@ -306,9 +306,8 @@ impl<'a, S: ExportSource> Export<'a, S> {
         batches.retain(|batch| batch.base < self.cursor.until);
         for batch in &mut batches {
             batch.delete_below(self.cursor.floor);
-            batch
-                .erase_deleted()
-                .map_err(|error| ReadError::Storage(error.to_string()))?;
+            let converted = batch.erase_deleted().and_then(|()| batch.make_native());
+            converted.map_err(|error| ReadError::Storage(error.to_string()))?;
         }
         let is_dense = batches.array_windows().all(|[one, next]| end_of(one) == next.base);
         let (first, last) = match (batches.first(), batches.last()) {

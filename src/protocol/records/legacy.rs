@@ -2,11 +2,11 @@
 
 use std::borrow::Cow;
 
-use crate::{Compression, Input, Record, RecordError, Result, TimestampType};
+use super::compression::LZ4_HAS_SIZE;
+use super::{Compression, Input, Record, RecordError, Result, TimestampType};
 
-/// The start of the descriptor of an LZ4 frame, and the flag that adds the content's size to it.
+/// The start of the descriptor of an LZ4 frame.
 const LZ4_FLAGS_AT: usize = 4;
-const LZ4_HAS_SIZE: u8 = 1 << 3;
 
 /// One message. The value of a compressed message is a sequence of other messages.
 pub struct Message<'a> {
