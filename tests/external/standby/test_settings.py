@@ -166,7 +166,8 @@ def test_a_promotion_waits_until_another_mirror_releases_a_subject(regions):
     for name, subject in [("a", "spare"), ("b", "a.>")]:
         eu.client.update_stream(name, subjects=[subject])
     us.run("mirror promote b --yes")
-    assert us.client.publish("a.1", "x").stream == "b"
+    us.client.publish("a.1", "x")
+    assert us.payloads("b") == ["x"]
 
 
 def test_edit_fails_if_the_standby_cannot_adopt_a_subject(regions):
