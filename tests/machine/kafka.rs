@@ -211,11 +211,7 @@ fn record_sequences_wrap_and_identify_retries() {
 fn new_producer_evicts_the_longest_idle_kafka_producer() {
     const SECOND: u64 = 1_000_000;
     for level in [6, 7] {
-        let mut replica = replica(pb::ShardConfig {
-            producers_max: 3,
-            producer_idle_us: 3_600 * SECOND,
-            ..Default::default()
-        });
+        let mut replica = replica(Default::default());
         replica.level = level;
         let mut is_stored = |seconds: u64, producer| {
             let item = pb::PublishItem {
@@ -231,9 +227,10 @@ fn new_producer_evicts_the_longest_idle_kafka_producer() {
             epoch: 1,
             sequence,
         };
-        assert!(is_stored(1, native(1)) && is_stored(2, stamp(2, 0, 0)) && is_stored(3, stamp(3, 0, 0)));
-        assert!(!is_stored(21, stamp(4, 0, 0)), "a batch may still be in flight");
-        assert_eq!(is_stored(30, stamp(4, 0, 0)), level == 7);
+        assert!(is_stored(1, native(1)) && is_stored(2, stamp(2, 0, 0)));
+        assert!((3..=10).all(|id| is_stored(3, stamp(id, 0, 0))), "the limit is ten");
+        assert!(!is_stored(21, stamp(11, 0, 0)), "a batch may still be in flight");
+        assert_eq!(is_stored(30, stamp(11, 0, 0)), level == 7);
         assert_eq!(is_stored(30, stamp(2, 0, 1)), level == 6, "the producer is evicted");
         assert!(is_stored(30, native(2)) && is_stored(30, stamp(3, 0, 1)));
     }

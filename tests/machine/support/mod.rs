@@ -126,7 +126,7 @@ impl Store {
         let mut found = Vec::new();
         for batch in state.batches.values().filter(|batch| batch.end() > floor) {
             let holes = state.holes.get(&batch.base).cloned().unwrap_or_default();
-            let view = BatchView::parse(batch.batch.clone()).expect("stored batches are valid");
+            let view = BatchView::parse(native(&batch.batch)).expect("stored batches are valid");
             for record in view.records() {
                 let record = record.unwrap();
                 let Some(sequence) = batch.sequence_of(record.position) else {
@@ -562,4 +562,10 @@ impl NextExpiry for ShardMachine {
             .flatten()
             .min()
     }
+}
+
+/// Converts a batch that has Kafka's encoding.
+fn native(batch: &bytes::Bytes) -> bytes::Bytes {
+    let kafka = mainstem::model::batch::KafkaBatch::of(batch);
+    kafka.map_or(batch.clone(), |kafka| kafka.to_compact_native().unwrap())
 }
