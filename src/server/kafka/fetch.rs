@@ -103,6 +103,8 @@ struct Cursor {
     retained: Range<Sequence>,
     bytes_max: usize,
     used: Instant,
+    /// The last time at which a response had records of this partition.
+    served: Option<Instant>,
     attempt: Attempt,
 }
 
@@ -118,6 +120,7 @@ impl Cursor {
             retained: Range::default(),
             bytes_max: 0,
             used: Instant::now(),
+            served: None,
             attempt: Attempt::First,
         }
     }
@@ -131,16 +134,24 @@ impl Cursor {
             && matches!(&self.state, State::Idle(reader) if reader.as_ref().is_none_or(|reader| reader.has_more()))
     }
 
+    /// Returns the size that the next read probably needs, because it cannot split a batch that has Kafka's encoding.
+    fn needed_bytes(&self) -> usize {
+        match &self.state {
+            State::Idle(Some(reader)) => reader.batch_bytes(),
+            State::Idle(None) | State::Reading(..) | State::Failed(_) => 0,
+        }
+    }
+
     /// `share` is the partition's part of a response of at most `response_bytes_max`.
     fn start_read(&mut self, request: &Request<'_>, share: usize, response_bytes_max: usize) {
+        let needed = self.needed_bytes();
         let State::Idle(reader) = &mut self.state else { return };
         let (reader, handler, context) = (reader.take(), request.service.read.clone(), request.context.clone());
         let (stream, shard, next) = (self.stream.clone(), self.shard, self.buffered.end);
         // A batch is larger in storage than in a request, and splitting it would cost as much as converting it. As in
         // Kafka, the limit of a partition is therefore not strict.
-        let bytes_max = share.min(self.bytes_max + self.bytes_max / 4 - self.records.bytes());
-        // A read stops after three quarters of its limit. The batch that crosses that mark must still fit into a response.
-        let batch_bytes_max = response_bytes_max.saturating_sub(self.records.bytes() + bytes_max - bytes_max / 4);
+        let limit = self.bytes_max + self.bytes_max / 4 - self.records.bytes();
+        let bytes_max = share.min(limit.max(with_margin(needed)));
         let allows_zstd = request.header.version >= FIRST_ZSTD_VERSION;
         let read = async move {
             let mut reader = match reader {
@@ -151,7 +162,7 @@ impl Cursor {
             let unconverted = mapping.fixed_subject().map(|subject| UnconvertedBatches {
                 subject: subject.to_owned(),
                 allows_zstd,
-                bytes_max: batch_bytes_max,
+                bytes_max: response_bytes_max,
             });
             let (mut records, mut memory) = (RecordsBuilder::new(&mapping, next, bytes_max), None);
             if reader.has_more() {
@@ -194,6 +205,11 @@ impl Cursor {
             },
         }
     }
+}
+
+/// Allows for a batch that is somewhat larger than its predecessor.
+fn with_margin(batch_bytes: usize) -> usize {
+    batch_bytes + batch_bytes / 8
 }
 
 impl Request<'_> {
@@ -270,6 +286,9 @@ impl Request<'_> {
                 (offset_of(cursor.retained.start), offset_of(cursor.retained.end));
             data.last_stable_offset = data.high_watermark;
             if bytes == 0 || bytes + cursor.records.bytes() <= bytes_max {
+                if !cursor.records.is_empty() {
+                    cursor.served = Some(Instant::now());
+                }
                 bytes += cursor.records.bytes();
                 records.insert((topic, index), std::mem::take(&mut cursor.records));
                 memory.append(&mut cursor.memory);
@@ -284,28 +303,50 @@ impl Request<'_> {
         Ok(response)
     }
 
+    /// Divides the `free` bytes of a response among the partitions that have records. If their batches are larger than
+    /// equal parts, they take turns, and the result is `false`.
+    fn start_reads(&self, cursors: &mut [Cursor], mut free: usize, bytes_max: usize) -> bool {
+        let mut readable = Vec::from_iter(cursors.iter_mut().filter(|cursor| cursor.can_read()));
+        readable.sort_by_key(|cursor| cursor.served);
+        let equal_part = free / readable.len().max(1);
+        for cursor in readable {
+            // The client may have lowered its limit.
+            let needed = cursor.needed_bytes().min(bytes_max);
+            if free < needed.max(equal_part) {
+                return false;
+            }
+            let share = with_margin(needed).clamp(equal_part, free);
+            free -= share;
+            cursor.start_read(self, share, bytes_max);
+        }
+        true
+    }
+
     /// Reads until the cursors hold `bytes_min` bytes, or the deadline has passed.
     async fn fill(&self, cursors: &mut [Cursor], bytes_min: usize, bytes_max: usize, deadline: Instant) {
         let buffered = |cursors: &[Cursor]| cursors.iter().map(|cursor| cursor.records.bytes()).sum::<usize>();
         let is_enough = |cursors: &[Cursor]| {
             buffered(cursors) >= bytes_min.min(bytes_max) || cursors.iter().any(Cursor::is_complete)
         };
-        loop {
+        for round in 0.. {
             // Records that did not fit in the previous response go first, so that no partition starves.
-            if buffered(cursors) == 0 || !is_enough(cursors) {
-                let free = bytes_max.saturating_sub(buffered(cursors));
-                let readable = Vec::from_iter(cursors.iter_mut().filter(|cursor| cursor.can_read()));
-                let share = free / readable.len().max(1);
-                readable
-                    .into_iter()
-                    .for_each(|cursor| cursor.start_read(self, share, bytes_max));
-            }
+            let may_read = buffered(cursors) == 0 || !is_enough(cursors);
+            let is_full =
+                may_read && !self.start_reads(cursors, bytes_max.saturating_sub(buffered(cursors)), bytes_max);
             for cursor in cursors.iter_mut() {
                 if let State::Reading(started, _) = cursor.state {
                     let _ = timeout_at(started + cursor.attempt.grace(), cursor.progress()).await;
                 }
             }
-            if is_enough(cursors) || Instant::now() >= deadline || cursors.is_empty() {
+            // The first round may only have found out how large the batches are.
+            let has_waiting_batch = cursors
+                .iter()
+                .any(|cursor| cursor.can_read() && cursor.needed_bytes() > 0);
+            if round == 0 && buffered(cursors) == 0 && has_waiting_batch {
+                continue;
+            }
+            let is_complete = is_enough(cursors) || (is_full && buffered(cursors) > 0);
+            if is_complete || Instant::now() >= deadline || cursors.is_empty() {
                 return;
             }
             if !cursors.iter().any(Cursor::can_read) {

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import random
 import socket
 import struct
@@ -12,7 +13,7 @@ from confluent_kafka import TopicPartition
 
 from mainstem import Client
 from servers import cli, program, released_program, until
-from support import TIMEOUT, admin, config, create, error_of, listener, produce, read
+from support import TIMEOUT, admin, config, consumer, create, error_of, listener, produce, read
 from test_golden_regions import link, region, retry, run
 from test_records import request
 
@@ -92,6 +93,21 @@ def test_consumers_receive_the_compression_of_the_producer(node, stream, codec):
     assert len(batches) < 1000
     assert batches[43:57] == b"\xff" * 14, "the producer is hidden"
     assert codec_of(fetch(node, stream, version=9)) == (codec if codec in ("snappy", "lz4") else "none")
+
+
+def test_partitions_take_turns_if_their_batches_exceed_a_response(node, stream):
+    create(config(node), stream, 8)
+    value = random.Random(0).randbytes(10_000) + bytes(10_000)
+    for _ in range(3):
+        one_batch(node, stream, [{"value": value, "partition": at} for at in range(8) for _ in range(2)], "lz4")
+    statistics = []
+    limits = {"message_max_bytes": 1000, "fetch_max_bytes": 50_000, "statistics_interval_ms": 50}
+    with consumer({**config(node, **limits), "stats_cb": lambda text: statistics.append(json.loads(text))}) as client:
+        client.assign([TopicPartition(stream, partition, 0) for partition in range(8)])
+        order = [client.poll(TIMEOUT).partition() for _ in range(48)]
+        until(lambda: client.poll(0.05) or (statistics and statistics[-1]["rxmsgs"] == 48))
+    assert sorted(order) == sorted([*range(8)] * 6)
+    assert statistics[-1]["rx_bytes"] < 48 * len(value) / 2, "no batch is converted"
 
 
 def test_no_fetch_has_the_bytes_of_a_deleted_record(node, stream):

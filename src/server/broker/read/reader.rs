@@ -112,6 +112,8 @@ enum Found {
     Nothing(Sequence),
     /// Everything below this sequence was trimmed.
     Trimmed(Sequence),
+    /// A batch that must be delivered whole, and exceeds the byte limit.
+    TooLarge,
 }
 
 impl From<StoredBatch> for Prefetched {
@@ -436,6 +438,7 @@ impl ShardReader {
                     self.misses += 1;
                 }
                 Found::Trimmed(to) => return Ok(self.truncated(to)),
+                Found::TooLarge => return Ok(Step::Skipped),
                 Found::Delivery(delivery, next) => {
                     self.next = next;
                     self.depend_on(next);
@@ -507,7 +510,6 @@ impl ShardReader {
     /// Examines the batch at the reader's position. Retention may have removed the batch since `at` was sampled, or
     /// since the batch was read ahead.
     fn examine_next(&mut self, at: &Positions, messages: u64, bytes: u64) -> Result<Found, ReadError> {
-        self.convert_next()?;
         let Some(ahead) = self.ahead.front() else {
             return Ok(Found::Trimmed(at.tail));
         };
@@ -519,9 +521,18 @@ impl ShardReader {
             return Ok(Found::Trimmed(self.kept_from().max(batch.end())));
         };
         self.skipped_deleted |= !holes.is_empty();
-        Ok(match self.slice(ahead, &holes, messages, bytes)? {
+        let end = batch.end().min(self.until);
+        self.convert_next(&holes)?;
+        if self.unconverted_bytes().is_some_and(|size| size as u64 > bytes) {
+            return Ok(Found::TooLarge);
+        }
+        let sliced = self
+            .ahead
+            .front()
+            .map(|ahead| self.slice(ahead, &holes, messages, bytes));
+        Ok(match sliced.transpose()?.flatten() {
             Some((delivery, next)) => Found::Delivery(delivery, next),
-            None => Found::Nothing(batch.end().min(self.until)),
+            None => Found::Nothing(end),
         })
     }
 

@@ -16,6 +16,7 @@ use crate::broker::error::ReadError;
 use crate::broker::read::lookup::Consistency;
 use crate::broker::read::reader::{Delivery, ShardReader, Step, UnconvertedBatches};
 use crate::control::view::ShardPlace;
+use crate::model::batch::KafkaBatch;
 use crate::model::{RecordView, Sequence, TimeUs};
 use crate::raft::Positions;
 use crate::wire::v1::Action;
@@ -62,6 +63,7 @@ pub struct PartitionReader {
     place: ShardPlace,
     reader: ShardReader,
     read_ahead: Option<BytePermit>,
+    batch_bytes: usize,
 }
 
 impl ReadHandler {
@@ -173,6 +175,7 @@ impl ReadHandler {
             place: access.place,
             reader,
             read_ahead: None,
+            batch_bytes: 0,
         })
     }
 }
@@ -194,6 +197,11 @@ impl PartitionReader {
     pub fn retained(&self) -> Range<Sequence> {
         let at = self.reader.positions().visible();
         start_of(&self.stream, &at)..at.tail.max(self.next())
+    }
+
+    /// Returns the size of the unconverted batch at which the last read ended, or 0. The next read may need as much.
+    pub fn batch_bytes(&self) -> usize {
+        self.batch_bytes
     }
 
     /// Returns whether [`read`](Self::read) would make progress or fail.
@@ -234,7 +242,7 @@ impl PartitionReader {
         self.read_batches(bytes_max, None, visit).await
     }
 
-    /// Like [`read`](Self::read), but calls `each` with batches. The last one can exceed `bytes_max` if it is `unconverted`.
+    /// Like [`read`](Self::read), but calls `each` with batches. It stops before an `unconverted` batch that does not fit.
     pub async fn read_batches(
         &mut self,
         bytes_max: usize,
@@ -246,11 +254,9 @@ impl PartitionReader {
         let allowed = self.context.pace_read().await;
         let bytes_max = allowed.min(bytes_max as u64);
         self.read_ahead = None;
-        // Neither read-ahead nor large batches must displace responses.
-        let has_spare_memory = || admission.read_memory.free() > admission.read_memory.limit() / 2;
+        self.batch_bytes = 0;
         if let Some(batches) = &mut unconverted {
-            let affordable = if has_spare_memory() { allowed } else { bytes_max };
-            batches.bytes_max = affordable.min(batches.bytes_max as u64) as usize;
+            batches.bytes_max = allowed.min(batches.bytes_max as u64) as usize;
         }
         self.reader.set_unconverted(unconverted);
         let mut memory = admission.reserve_memory(bytes_max as usize)?;
@@ -272,6 +278,7 @@ impl PartitionReader {
                 Step::Deliver(delivery) => {
                     messages += delivery.messages;
                     used += each(&delivery)?;
+                    self.batch_bytes = KafkaBatch::of(&delivery.batch).map_or(0, |batch| batch.records.len());
                 }
                 // Replacements and TTLs also move the first retained sequence. A reset would skip the current values.
                 Step::Truncated { from, .. }
@@ -283,6 +290,13 @@ impl PartitionReader {
                     self.confirmed().await?;
                     return Err(not_retained(from));
                 }
+                Step::Skipped
+                    if let Some(bytes) = self.reader.unconverted_bytes()
+                        && (used + bytes) as u64 > bytes_max =>
+                {
+                    self.batch_bytes = bytes;
+                    break;
+                }
                 Step::Skipped => tokio::task::consume_budget().await,
                 Step::AtTail(_) if messages == 0 && self.is_stale() => return Err(ReadError::ReplicaUnavailable.into()),
                 Step::AtTail(_) => break,
@@ -290,7 +304,8 @@ impl PartitionReader {
         }
         self.confirmed().await?;
         admission.resize_permit(&mut memory, used)?;
-        if has_spare_memory() {
+        // Read-ahead must not displace responses.
+        if admission.read_memory.free() > admission.read_memory.limit() / 2 {
             self.read_ahead = admission.read_memory.try_acquire(self.reader.ahead_bytes());
         }
         if self.read_ahead.is_none() {

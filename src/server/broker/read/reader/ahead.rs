@@ -89,7 +89,7 @@ impl ShardReader {
         // Only a step detects that the reader has missed an expired delete marker.
         let may_skip_deleted = (self.watch.is_none() && self.compacted.is_none()) || self.is_in_snapshot();
         for _ in 0..batches {
-            let (Ok(()), Some(ahead)) = (self.convert_next(), self.ahead.front()) else {
+            let (Ok(()), Some(ahead)) = (self.convert_next(&[]), self.ahead.front()) else {
                 break;
             };
             let batch = &ahead.batch;

@@ -4,7 +4,8 @@ use super::{ShardReader, damaged};
 use crate::error::ReadError;
 use crate::model::batch::{Codec, KafkaBatch};
 
-/// The batches that a Kafka consumer can receive as they are stored. They are exempt from the byte limit of a step.
+/// The batches that a Kafka consumer can receive as they are stored. A step never splits one. If it exceeds the
+/// step's byte limit, the step delivers nothing.
 #[derive(Debug, Clone)]
 pub struct UnconvertedBatches {
     /// The default subject. The consumer needs a header for any other.
@@ -27,10 +28,18 @@ impl ShardReader {
         })
     }
 
-    /// Converts the next batch in the read-ahead if necessary, so that further slices of it need no conversion.
-    pub(super) fn convert_next(&mut self) -> Result<(), ReadError> {
-        let next = self.ahead.front().and_then(|ahead| KafkaBatch::of(&ahead.batch.batch));
-        if let Some(batch) = next.filter(|batch| !self.accepts_unconverted(batch)) {
+    /// Returns the size of the next batch in the read-ahead, if it would be delivered in Kafka's encoding.
+    pub fn unconverted_bytes(&self) -> Option<usize> {
+        let batch = KafkaBatch::of(&self.ahead.front()?.batch.batch)?;
+        self.accepts_unconverted(&batch).then_some(batch.records.len())
+    }
+
+    /// Converts the next batch in the read-ahead unless it is delivered as it is, so that its slices share one conversion.
+    pub(super) fn convert_next(&mut self, holes: &[u32]) -> Result<(), ReadError> {
+        if let Some(next) = self.ahead.front()
+            && let Some(batch) = KafkaBatch::of(&next.batch.batch)
+            && !(self.accepts_unconverted(&batch) && self.wants_whole(&next.batch, holes))
+        {
             let native = batch.to_native(Codec::None).map_err(damaged)?;
             self.ahead.replace_front(native);
         }

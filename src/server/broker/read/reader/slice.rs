@@ -32,6 +32,15 @@ impl ShardReader {
         self
     }
 
+    /// Returns whether the reader wants every record of a batch, whatever their contents.
+    pub(super) fn wants_whole(&self, batch: &StoredBatch, holes: &[u32]) -> bool {
+        let is_in_range = self.next <= batch.base && batch.end() <= self.until;
+        // A record that the reader must not see may have been deleted, so its bytes must not leave the node.
+        let is_complete = holes.is_empty() && batch.rejected.is_empty();
+        let is_filtered = self.may_skip_scheduled() || self.filters.is_some() || !self.only.is_empty();
+        is_in_range && is_complete && !is_filtered && !self.is_in_snapshot()
+    }
+
     /// Returns the part of a batch to deliver and the sequence at which the reader continues, or `None` if the reader
     /// wants none of its records.
     pub(super) fn slice(
@@ -63,9 +72,6 @@ impl ShardReader {
             batch.batch.len()
         };
         let may_skip = self.may_skip_scheduled();
-        // A record that the reader must not see may have been deleted, so its bytes must not leave the node.
-        let is_complete = from <= batch.base && end == batch.end() && holes.is_empty() && batch.rejected.is_empty();
-        let is_unfiltered = !may_skip && self.filters.is_none() && self.only.is_empty() && !self.is_in_snapshot();
         let fits = wanted <= messages && (size as u64 <= bytes || header.is_kafka);
         let delivery = Delivery {
             base: batch.base,
@@ -77,7 +83,7 @@ impl ShardReader {
             skip_below: None,
             messages: wanted,
         };
-        if is_complete && is_unfiltered && fits && is_accepted {
+        if self.wants_whole(batch, holes) && fits && is_accepted {
             return Ok(Some((delivery, batch.end())));
         }
         let view = BatchView::trusted(batch.batch.clone()).map_err(damaged)?;
