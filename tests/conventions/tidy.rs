@@ -248,7 +248,9 @@ fn layers_import_only_from_lower_layers() {
             let mut names: Vec<(&str, &str)> = names_after(line, "crate::").into_iter().map(|n| ("crate", n)).collect();
             // One `super` per level reaches the crate root. Unit tests are one level deeper.
             let ups = "super::".repeat(s.depth + usize::from(*number > s.tests_from));
-            names.extend(names_after(line, &ups).into_iter().map(|n| ("super", n)));
+            if !ups.is_empty() {
+                names.extend(names_after(line, &ups).into_iter().map(|n| ("super", n)));
+            }
             for (_, to) in names.into_iter().filter(|(_, n)| modules.contains(n)) {
                 if !may_use(&s.module, to) {
                     found.push(format!("{}:{number}: {} must not use {to}", s.path, s.module));
