@@ -80,7 +80,7 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "pub-1k",
-        about: "asynchronous publish, 1 KiB. Target: 60 % of the bare loop, 10 x nats-server with sync always",
+        about: "asynchronous publish, 1 KiB. Target: 40 % of the bare loop, 10 x nats-server with sync always",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(publish::kibibyte(lab, name)),
     },
@@ -585,7 +585,7 @@ pub const ALL: &[Benchmark] = &[
     },
     Benchmark {
         name: "beside-bulk@cloud",
-        about: "publishes beside a bulk load in the same Raft group. Target: median at most 2 x that beside a dedicated one",
+        about: "publishes beside a bulk load in the same Raft group. Target: median at most 1.5 x that beside a dedicated one",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(waits::beside_bulk(lab, name)),
     },

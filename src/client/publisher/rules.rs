@@ -49,9 +49,6 @@ impl Rules {
     }
 }
 
-/// Each message that can replace another needs a lookup, and the other streams of the Raft group wait for a whole batch.
-const REPLACING_BATCH_MESSAGES_MAX: u32 = 450;
-
 impl Sizes {
     /// Caps the batch limits at the amount that the stream can accept in one batch.
     pub(super) fn capped_by(mut self, spec: Option<&v1::StreamSpec>) -> Self {
@@ -61,9 +58,6 @@ impl Sizes {
             self.batch_messages = self.batch_messages.min(messages.max(1));
             let bytes = usize::try_from(limits.max_bytes.unwrap_or(u64::MAX)).unwrap_or(usize::MAX);
             self.batch_bytes = self.batch_bytes.min(bytes);
-        }
-        if spec.max_per_subject > 0 {
-            self.batch_messages = self.batch_messages.min(REPLACING_BATCH_MESSAGES_MAX);
         }
         if spec.duplicate_window_us != Some(0) {
             self.batch_ids = spec.duplicate_ids_max.unwrap_or(DUPLICATE_IDS_DEFAULT).max(1);

@@ -14,9 +14,7 @@ const XERIAL_MAGIC: &[u8] = XERIAL_HEADER.split_at(8).0;
 
 const LZ4_MAGIC: [u8; 4] = 0x184D_2204_u32.to_le_bytes();
 /// The flags of an LZ4 frame.
-const LZ4_HAS_CHECKSUM: u8 = 1 << 2;
 pub(super) const LZ4_HAS_SIZE: u8 = 1 << 3;
-const LZ4_HAS_BLOCK_CHECKSUMS: u8 = 1 << 4;
 const LZ4_HAS_INDEPENDENT_BLOCKS: u8 = 1 << 5;
 
 /// The compression ratio for which memory is reserved.
@@ -104,7 +102,7 @@ impl Compression {
             }
             Self::Lz4 => {
                 append(&mut lz4_flex::frame::FrameDecoder::new(&mut rest))?;
-                rest.is_empty() && is_usual_lz4_frame(Input(stored)) == Ok(true)
+                rest.is_empty() && has_independent_blocks(stored)
             }
             Self::Zstd => {
                 ZSTD.with_borrow_mut(|context| {
@@ -121,19 +119,10 @@ impl Compression {
     }
 }
 
-/// Checks what Kafka's Java client requires and the decoder does not: independent blocks, and an end mark.
-fn is_usual_lz4_frame(mut frame: Input<'_>) -> Result<bool> {
-    let (magic, [flags, _block_size]) = (frame.array()?, frame.array()?);
-    if magic != LZ4_MAGIC || flags & LZ4_HAS_INDEPENDENT_BLOCKS == 0 {
-        return Ok(false);
-    }
-    let optional = |flag: u8, bytes: usize| if flags & flag == 0 { 0 } else { bytes };
-    frame.take(optional(LZ4_HAS_SIZE, 8) + 1)?;
-    // The highest bit of a length marks an uncompressed block.
-    while let length @ 1.. = u32::from_le_bytes(frame.array()?) {
-        frame.take((length & (u32::MAX >> 1)) as usize + optional(LZ4_HAS_BLOCK_CHECKSUMS, 4))?;
-    }
-    Ok(frame.0.len() == optional(LZ4_HAS_CHECKSUM, 4))
+/// Kafka's Java client rejects linked blocks, and the legacy format.
+fn has_independent_blocks(frame: &[u8]) -> bool {
+    let flags = frame.strip_prefix(&LZ4_MAGIC).and_then(<[u8]>::first);
+    flags.is_some_and(|flags| flags & LZ4_HAS_INDEPENDENT_BLOCKS != 0)
 }
 
 fn unsnap(stored: &[u8], bytes_max: usize) -> Result<Vec<u8>> {

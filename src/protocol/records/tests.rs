@@ -129,11 +129,12 @@ fn batches_that_some_client_rejects_are_unusual() {
     let is_usual = |codec, body: &[u8]| {
         let encoded = with_body(&plain, codec, body);
         let batch = Batch::parse(&encoded).unwrap();
+        let body = batch.body(100).ok()?;
         assert_eq!(
             decode(&encoded, |record| assert_eq!(record.value.unwrap(), b"value")),
             Ok(1)
         );
-        batch.check_usual(&batch.body(100).unwrap(), |_| true).is_some()
+        Some(batch.check_usual(&body, |_| true).is_some())
     };
     let record = &plain[HEADER_BYTES..];
     let frame = |codec, body: &[u8]| compressed(&with_body(&plain, 0, body), codec).split_off(HEADER_BYTES);
@@ -143,17 +144,22 @@ fn batches_that_some_client_rejects_are_unusual() {
         encoder.finish().unwrap()
     };
     for codec in 0..5 {
-        assert!(is_usual(codec, &frame(codec, record)), "codec {codec}");
+        assert_eq!(is_usual(codec, &frame(codec, record)), Some(true), "codec {codec}");
     }
-    assert!(is_usual(2, &frame(5, record)));
+    assert_eq!(is_usual(2, &frame(5, record)), Some(true));
     let checked = FrameInfo::new().block_checksums(true).content_checksum(true);
-    assert!(is_usual(3, &lz4(checked.content_size(Some(record.len() as u64)))));
+    assert_eq!(
+        is_usual(3, &lz4(checked.content_size(Some(record.len() as u64)))),
+        Some(true)
+    );
 
     let (length, after_deltas) = (record[0], &record[4..]);
     let halves = |codec| [frame(codec, &record[..3]), frame(codec, &record[3..])].concat();
     let mut other_xerial_version = frame(5, record);
     other_xerial_version[11] = 0;
     let one_frame = frame(3, record);
+    let without_end_mark = &one_frame[..one_frame.len() - 4];
+    assert_eq!(is_usual(3, without_end_mark), None);
     for (name, codec, body) in [
         ("attributes", 0, [&[length, 0x80, 0, 0], after_deltas].concat()),
         ("offset delta", 0, [&[length, 0, 0, 2], after_deltas].concat()),
@@ -171,10 +177,9 @@ fn batches_that_some_client_rejects_are_unusual() {
             3,
             lz4(FrameInfo::new().block_mode(BlockMode::Linked)),
         ),
-        ("no LZ4 end mark", 3, one_frame[..one_frame.len() - 4].to_vec()),
         ("LZ4 frames", 3, one_frame.repeat(2)),
         ("zstd frames", 4, halves(4)),
     ] {
-        assert!(!is_usual(codec, &body), "{name}");
+        assert_eq!(is_usual(codec, &body), Some(false), "{name}");
     }
 }
