@@ -31,7 +31,7 @@ struct System<'a> {
     cpu: Box<dyn Fn() -> Result<Duration> + Send + Sync + 'a>,
 }
 
-/// What one run of kcat has cost.
+/// The cost of one run of kcat.
 struct Usage {
     time: Duration,
     server_cpu: Duration,
