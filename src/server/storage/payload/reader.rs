@@ -6,6 +6,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use rustix::buffer::spare_capacity;
+use rustix::io::{pread, retry_on_intr};
 
 use super::{PayloadFiles, file};
 use crate::error::{Area, StorageError};
@@ -37,11 +39,7 @@ impl PayloadFiles {
 impl PayloadReader<'_> {
     /// Returns `prefix` followed by the data that `pointer` refers to.
     pub fn read(&self, prefix: &[u8], pointer: &Pointer) -> Result<Bytes, StorageError> {
-        let mut data = vec![0; prefix.len() + pointer.bytes()];
-        let (head, body) = data.split_at_mut(prefix.len());
-        head.copy_from_slice(prefix);
-        self.read_blocks(pointer, &pointer.blocks, body)?;
-        Ok(data.into())
+        self.read_blocks(prefix, pointer, &pointer.blocks).map(Bytes::from)
     }
 
     /// Decodes a stored batch, wherever its bytes are.
@@ -67,19 +65,21 @@ impl PayloadReader<'_> {
         out: &mut BatchBuilder,
         wanted: impl FnMut(u32, &[u8]) -> bool,
     ) -> Result<(), StorageError> {
-        let mut data = vec![0; block.bytes.len()];
-        self.read_blocks(pointer, std::slice::from_ref(block), &mut data)?;
+        let data = self.read_blocks(&[], pointer, std::slice::from_ref(block))?;
         let header = HEADER_BYTES.saturating_sub(block.bytes.start);
         out.push_selected(data.get(header..).unwrap_or_default(), block.records.clone(), wanted)
             .map_err(|error| file::damaged(self.area, pointer.file, error.to_string()))
     }
 
-    /// Fills `data` with adjacent blocks.
-    fn read_blocks(&self, pointer: &Pointer, blocks: &[Block], data: &mut [u8]) -> Result<(), StorageError> {
+    /// Returns `prefix` followed by adjacent blocks.
+    fn read_blocks(&self, prefix: &[u8], pointer: &Pointer, blocks: &[Block]) -> Result<Vec<u8>, StorageError> {
         let start = blocks.first().map_or(0, |first| first.bytes.start);
-        self.open(pointer.file)?
-            .read_exact_at(data, pointer.offset + start as u64)
+        let end = blocks.last().map_or(0, |last| last.bytes.end);
+        let mut buffer = Vec::with_capacity(prefix.len() + end - start);
+        buffer.extend_from_slice(prefix);
+        fill(&mut buffer, &*self.open(pointer.file)?, pointer.offset + start as u64)
             .map_err(|error| self.read_error(pointer.file, &error))?;
+        let data = &buffer[prefix.len()..];
         for block in blocks {
             let crc = crc32fast::hash(&data[block.bytes.start - start..block.bytes.end - start]);
             if crc != block.crc {
@@ -88,7 +88,7 @@ impl PayloadReader<'_> {
                 return Err(file::damaged(self.area, pointer.file, detail));
             }
         }
-        Ok(())
+        Ok(buffer)
     }
 
     fn open(&self, number: u64) -> Result<Arc<File>, StorageError> {
@@ -116,4 +116,15 @@ impl PayloadReader<'_> {
             },
         }
     }
+}
+
+/// Fills the spare capacity of `buffer`. A zeroed buffer would cost as much as the read, mostly in page faults.
+fn fill(buffer: &mut Vec<u8>, file: &File, mut offset: u64) -> io::Result<()> {
+    while buffer.len() < buffer.capacity() {
+        match retry_on_intr(|| pread(file, spare_capacity(buffer), offset))? {
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            bytes => offset += bytes as u64,
+        }
+    }
+    Ok(())
 }
