@@ -2,6 +2,7 @@
 //! failover, it has only offsets.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;
 use kafka_protocol::messages::describe_groups_response::{DescribedGroup, DescribedGroupMember};
@@ -153,18 +154,18 @@ impl Request<'_> {
     }
 
     pub async fn delete_groups(&self, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
-        let mut response = DeleteGroupsResponse::default();
+        let (mut response, received) = (DeleteGroupsResponse::default(), Instant::now());
         for id in request.groups_names {
             response.results.push(
                 DeletableGroupResult::default()
-                    .with_error_code(code(&self.delete_group(&id).await))
+                    .with_error_code(code(&self.delete_group(&id, received).await))
                     .with_group_id(id),
             );
         }
         response
     }
 
-    async fn delete_group(&self, id: &str) -> Result<()> {
+    async fn delete_group(&self, id: &str, received: Instant) -> Result<()> {
         let check_empty = |group: &mut Group| {
             if group.record.members.is_empty() {
                 Ok(())
@@ -173,7 +174,7 @@ impl Request<'_> {
             }
         };
         self.existing_group(id, CHANGE).await?;
-        let consumers = self.all_offsets(id, Purpose::Delete).await?;
+        let consumers = self.all_offsets(id, Purpose::Delete { received }).await?;
         let may_manage = |name: &str| self.allows(&[Action::Manage], name);
         if (consumers.is_empty() && !may_manage(""))
             || !consumers.iter().all(|offsets| may_manage(&offsets.stream().spec.name))

@@ -21,8 +21,8 @@ const SCAN_AGE_MAX: Duration = Duration::from_secs(10);
 pub enum Purpose {
     /// Accepts a recent scan, and omits an offline topic that has never been scanned.
     View,
-    /// Needs every topic.
-    Delete,
+    /// Needs a scan of every topic that started after the request arrived, because offsets can arrive without the coordinator.
+    Delete { received: Instant },
 }
 
 /// The groups of each topic.
@@ -57,9 +57,12 @@ impl Topic {
         term.is_some() && self.term == term
     }
 
-    fn is_recent(&self, stream: &StreamView) -> bool {
-        self.scan
-            .is_some_and(|(started, revision)| revision == stream.revision && started.elapsed() < SCAN_AGE_MAX)
+    fn is_recent(&self, stream: &StreamView, purpose: Purpose) -> bool {
+        let scan = self.scan.filter(|(_, revision)| *revision == stream.revision);
+        scan.is_some_and(|(started, _)| match purpose {
+            Purpose::View => started.elapsed() < SCAN_AGE_MAX,
+            Purpose::Delete { received } => started > received,
+        })
     }
 }
 
@@ -84,7 +87,7 @@ impl<'a> Request<'a> {
                 continue;
             }
             let is_known = index.inspect(stream.id, |topic| topic.is_known(term));
-            let is_recent = purpose == Purpose::View && index.inspect(stream.id, |topic| topic.is_recent(&stream));
+            let is_recent = index.inspect(stream.id, |topic| topic.is_recent(&stream, purpose));
             let is_offline = || self.service.is_offline(&stream, 0);
             if is_known && (is_recent || is_offline()) {
                 known.push(stream);
@@ -143,7 +146,7 @@ impl<'a> Request<'a> {
         });
         let found: Vec<_> = found.await.into_iter().flatten().collect::<Result<_>>()?;
         match unknown {
-            Some(stream) if found.is_empty() || purpose == Purpose::Delete => {
+            Some(stream) if found.is_empty() || purpose != Purpose::View => {
                 let why = format!(
                     "group {group:?} may have offsets in stream {:?}, which is offline",
                     stream.spec.name
