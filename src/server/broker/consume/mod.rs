@@ -321,6 +321,7 @@ impl Consumers {
                     Ok(ConsumerResponse::NoConsumer(pb::RelayNoConsumer {}))
                 }
                 Ok(()) if look.wait_us > 0 && look.ids.iter().any(|id| shared.is_standby(*id)) => Ok(standby()),
+                Ok(()) if look.is_brief => Ok(ConsumerResponse::Consumers(consumer_reports(&shared, &look))),
                 Ok(()) => {
                     let mut found = consumer_reports(&shared, &look);
                     dead_letters::load(&self.groups, &shared, &look, &mut found).await?;

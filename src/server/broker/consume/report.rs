@@ -29,6 +29,12 @@ pub(super) fn consumer_reports(shared: &ShardHandle, look: &pb::RelayConsumerLoo
         found.retain(|status| status.name() == look.name);
         found
     };
+    if look.is_brief {
+        return pb::RelayConsumers {
+            consumers: found.iter().map(|status| brief_report(status)).collect(),
+            ..pb::RelayConsumers::default()
+        };
+    }
     let wants_dead_letters = look.dead_from > 0 && !look.name.is_empty();
     let dead = if wants_dead_letters { found.first() } else { None };
     let reasons = dead
@@ -59,6 +65,23 @@ pub(super) fn consumer_reports(shared: &ShardHandle, look: &pb::RelayConsumerLoo
             .iter()
             .map(|status| consumer_report(shared, status, &at, look))
             .collect(),
+    }
+}
+
+fn brief_report(status: &ConsumerStatus) -> pb::ConsumerFigures {
+    let spec = status.consumer.spec.as_ref().map(|spec| v1::ConsumerSpec {
+        name: spec.name.clone(),
+        filters: spec.filters.clone(),
+        kafka_group: spec.kafka_group.clone(),
+        ..v1::ConsumerSpec::default()
+    });
+    let record = pb::ConsumerRecord {
+        spec,
+        ..pb::ConsumerRecord::default()
+    };
+    pb::ConsumerFigures {
+        consumer: Some(record),
+        ..pb::ConsumerFigures::default()
     }
 }
 

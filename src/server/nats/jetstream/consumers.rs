@@ -591,7 +591,7 @@ impl Account<'_> {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             after,
-            page_size: 0,
+            page_size: stored.len() as u32,
         };
         loop {
             let page = self

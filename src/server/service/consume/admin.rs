@@ -292,6 +292,7 @@ impl ConsumerHandler {
             Vec::new(),
             pb::RelayConsumerLook {
                 max: RECORDS_PER_QUERY,
+                is_brief: true,
                 ..Default::default()
             },
         );

@@ -88,6 +88,7 @@ impl ConsumerHandler {
         let (first, mut groups) = (self.broker.shard(stream, 0)?, Vec::new());
         let mut query = pb::RelayConsumerLook {
             max: RECORDS_PER_QUERY,
+            is_brief: true,
             ..Default::default()
         };
         loop {
