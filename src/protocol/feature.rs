@@ -65,6 +65,7 @@ features! {
     Successors = 7, "A successor takes over its subjects in one change, and its copies keep their append times.";
     KafkaBatches = 7, "Kafka's record batches are stored and fetched as they were produced, including their compression.";
     KafkaEviction = 7, "Short-lived Kafka producers do not lock out new ones.";
+    SharedSubscriptions = 7, "The members of a Kafka group that subscribe to the same topics count them once towards its size.";
 }
 
 #[cfg(test)]

@@ -73,6 +73,11 @@ impl Service {
         Feature::KafkaBatches.is_active(self.broker.view().feature_level()) && check_retention(stream).is_ok()
     }
 
+    /// Returns whether every node can load a group whose equal subscriptions are stored once.
+    pub fn shares_subscriptions(&self) -> bool {
+        Feature::SharedSubscriptions.is_active(self.broker.view().feature_level())
+    }
+
     pub fn cluster_record(&self) -> pb::ClusterRecord {
         self.broker.view().cluster().unwrap_or_default()
     }

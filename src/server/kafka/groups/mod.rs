@@ -13,6 +13,7 @@ mod offsets;
 mod patterns;
 mod state;
 mod store;
+mod subscriptions;
 #[cfg(test)]
 mod tests;
 
@@ -151,6 +152,7 @@ impl Slot {
             }
         };
         group.now = Instant::now();
+        group.shares_subscriptions = self.kafka.service.shares_subscriptions();
         Ok((guard, term, group))
     }
 

@@ -5,11 +5,14 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 
+use super::subscriptions::repeated_bytes;
 use crate::error::{Code, Error, Result};
 use crate::wire::internal::{self as pb, KafkaGroupState as State};
 
 /// Limits a group's members, so that its record fits in one message together with the assignments.
 const RECORD_BYTES_MAX: usize = 2 << 20;
+/// Limits a group's memory, where each member has its own copy of its topics.
+const EXPANDED_BYTES_MAX: usize = 32 << 20;
 /// The rate at which a changing group is written, unless that would delay a response by more than [`SAVE_INTERVAL_MAX`].
 const SAVED_BYTES_PER_SECOND: f64 = 1e6;
 const SAVE_INTERVAL_MAX: Duration = Duration::from_millis(250);
@@ -26,6 +29,8 @@ pub struct Caller<'a> {
 pub struct Group {
     pub record: pb::KafkaGroup,
     pub revision: u64,
+    /// Equal subscriptions are stored once.
+    pub shares_subscriptions: bool,
     /// The record must be stored before a client receives a response.
     pub is_dirty: bool,
     /// Changes until this time share one write.
@@ -76,6 +81,7 @@ impl Group {
         Self {
             record,
             revision,
+            shares_subscriptions: false,
             is_dirty: false,
             save_after: now,
             now,
@@ -144,14 +150,20 @@ impl Group {
         let growth = member
             .encoded_len()
             .saturating_sub(self.record.members.get(replaces).map_or(0, Message::encoded_len));
-        if growth > 0 && self.record.encoded_len() + growth > RECORD_BYTES_MAX {
-            return Err(Error::new(
-                Code::GroupMaxSizeReached,
-                format!(
-                    "the members of group {:?} exceed {RECORD_BYTES_MAX} bytes",
-                    self.record.id
-                ),
-            ));
+        if growth == 0 {
+            return Ok(());
+        }
+        let bytes = self.record.encoded_len() + growth;
+        let others = self.record.members.iter().filter(|(id, _)| *id != replaces);
+        let repeated = if self.shares_subscriptions && bytes > RECORD_BYTES_MAX {
+            repeated_bytes(others.map(|(_, other)| other).chain([member]))
+        } else {
+            0
+        };
+        let bytes_max = (RECORD_BYTES_MAX + repeated).min(EXPANDED_BYTES_MAX);
+        if bytes > bytes_max {
+            let why = format!("the members of group {:?} exceed {bytes_max} bytes", self.record.id);
+            return Err(Error::new(Code::GroupMaxSizeReached, why));
         }
         Ok(())
     }

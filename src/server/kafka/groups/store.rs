@@ -1,8 +1,11 @@
 //! Stores each group as the last message of its subject.
 
+use std::fmt::Display;
+
 use prost::Message;
 
 use super::state::Group;
+use super::subscriptions;
 use crate::base::reason;
 use crate::error::{Code, Error, Result};
 use crate::model::access::SYSTEM_NAMESPACE;
@@ -26,8 +29,9 @@ fn unavailable(error: ServiceError) -> Error {
 }
 
 fn decode(stored: v1::StoredMessage) -> Result<pb::KafkaGroup> {
-    let decoded = pb::KafkaGroup::decode(stored.message.unwrap_or_default().payload);
-    decoded.map_err(|error| Error::new(Code::UnknownServerError, format!("a stored group is invalid: {error}")))
+    let invalid = |why: &dyn Display| Error::new(Code::UnknownServerError, format!("a stored group is invalid: {why}"));
+    let record = pb::KafkaGroup::decode(stored.message.unwrap_or_default().payload).map_err(|error| invalid(&error))?;
+    subscriptions::expand(record).ok_or_else(|| invalid(&"a member has the topics of an unknown member"))
 }
 
 /// Returns the revision and the record, or their defaults for an unknown group.
@@ -54,9 +58,14 @@ pub async fn save(service: &Service, subject: &str, group: &Group) -> Result<u64
         name: TTL.into(),
         value: EMPTY_TTL.into(),
     });
+    let payload = if group.shares_subscriptions {
+        subscriptions::share(&group.record).encode_to_vec()
+    } else {
+        group.record.encode_to_vec()
+    };
     let message = v1::Message {
         subject: subject.to_owned(),
-        payload: group.record.encode_to_vec().into(),
+        payload: payload.into(),
         headers: Vec::from_iter(ttl),
         ..Default::default()
     };

@@ -10,6 +10,7 @@ use proptest::prelude::*;
 use super::classic::{GATHER_DELAY, Join};
 use super::incremental::{JOINING, LEAVING, Partitions};
 use super::state::{Caller, Group, state_name};
+use super::subscriptions;
 use crate::error::{Code, Result};
 use crate::wire::internal as pb;
 
@@ -131,6 +132,29 @@ fn new_topic_is_shared_at_once() {
     };
     group.reconcile(caller("a"), 1, None, notice).unwrap();
     assert_eq!(group.record.members["a"].assigned.len(), 2);
+}
+
+#[test]
+fn equal_subscriptions_count_once() {
+    let topics = |prefix: &str| Vec::from_iter((0..300).map(|number| format!("{prefix}-{number:060}")));
+    let admitted = |shares_subscriptions, prefix_of: fn(usize) -> usize| {
+        let mut group = Group::new(Default::default(), 0, Instant::now());
+        group.shares_subscriptions = shares_subscriptions;
+        for number in 0..130 {
+            let _ = group.reconcile(caller(&number.to_string()), JOINING, None, |member| {
+                member.topics = topics(&prefix_of(number).to_string());
+                Ok(())
+            });
+        }
+        group.record
+    };
+    assert!(admitted(false, |number| number % 2).members.len() < 120);
+    assert!(admitted(true, |number| number).members.len() < 120);
+    let record = admitted(true, |number| number % 2);
+    assert_eq!(record.members.len(), 130);
+    let stored = subscriptions::share(&record);
+    assert!(prost::Message::encoded_len(&stored) < 50_000);
+    assert_eq!(subscriptions::expand(stored), Some(record));
 }
 
 proptest! {
