@@ -129,7 +129,7 @@ pub(super) fn show_size(bytes: u64) -> String {
 
 /// Formats a duration as `1h 30m`.
 pub(super) fn show_duration_us(us: u64) -> String {
-    humantime::format_duration(Duration::from_micros(us)).to_string()
+    mainstem_protocol::model::duration::show(us)
 }
 
 /// Formats replication lag as `1,200 entries, 3.1 MiB, 2.4 s`; empty if there is no lag.

@@ -7,6 +7,7 @@ pub mod batch;
 pub mod counter;
 pub mod cursor;
 pub mod date;
+pub mod duration;
 pub mod ids;
 pub mod instruction;
 pub mod limits;

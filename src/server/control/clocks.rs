@@ -208,8 +208,8 @@ impl LocalNode {
     }
 }
 
-fn rounded(us: u64) -> humantime::FormattedDuration {
-    humantime::format_duration(Duration::from_secs((us + 500_000) / 1_000_000))
+fn rounded(us: u64) -> String {
+    crate::model::duration::show((us + 500_000) / 1_000_000 * 1_000_000)
 }
 
 fn early_stamp(shift: &Correction) -> pb::EarlyStamp {

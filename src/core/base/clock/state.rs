@@ -1,7 +1,5 @@
 //! How a node's wall clock compares with the time that it keeps.
 
-use std::time::Duration;
-
 /// The result of comparing the wall clock with the node's own time, which is derived from the monotonic clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClockState {
@@ -34,7 +32,7 @@ impl ClockState {
 
     /// Returns an explanation for the operator, or `None` if the clocks agree.
     pub fn reason(self) -> Option<String> {
-        let by = humantime::format_duration(Duration::from_secs(self.behind_us().unsigned_abs() / 1_000_000));
+        let by = mainstem_protocol::model::duration::show(self.behind_us().unsigned_abs() / 1_000_000 * 1_000_000);
         let way = if self.behind_us() > 0 { "ahead of" } else { "behind" };
         match self {
             ClockState::Agree { .. } => None,

@@ -1,7 +1,6 @@
 //! The cluster record, which has the catalog's revision, the cluster version, the settings and the ID counters.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use prost::Message;
 
@@ -98,7 +97,7 @@ impl ClusterState {
         }
         if let Some(us) = update.replace_after_us {
             if !(REPLACE_AFTER_MIN_US..=REPLACE_AFTER_MAX_US).contains(&us) {
-                let time = humantime::format_duration(Duration::from_micros(us));
+                let time = crate::model::duration::show(us);
                 return bad(format!("replace_after is {time}; 1s to 30days is allowed"));
             }
             settings.replace_after_us = us;

@@ -1,7 +1,6 @@
 //! Derives cluster events by comparing consecutive snapshots of the cluster's status.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use crate::model::{GroupId, NodeId, Term};
 use crate::wire::v1::{self, cluster_event::Kind};
@@ -117,7 +116,7 @@ fn key(problem: &v1::Problem) -> (i32, Option<u64>, Option<u64>, String) {
 fn describe_settings_change(was: &v1::ClusterSettings, is: &v1::ClusterSettings) -> String {
     let mut parts = Vec::new();
     if was.replace_after_us != is.replace_after_us {
-        let time = |us| humantime::format_duration(Duration::from_micros(us));
+        let time = crate::model::duration::show;
         let (was, is) = (time(was.replace_after_us), time(is.replace_after_us));
         parts.push(format!("replace_after is {is}, was {was}"));
     }

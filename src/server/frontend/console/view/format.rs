@@ -72,7 +72,7 @@ pub fn duration(us: u64) -> String {
 
 /// Formats a configured duration without rounding.
 pub fn exact_duration(us: u64) -> String {
-    humantime::format_duration(std::time::Duration::from_micros(us)).to_string()
+    crate::model::duration::show(us)
 }
 
 /// Separates the steps with commas, because one step can consist of several words.
