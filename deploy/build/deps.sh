@@ -211,6 +211,7 @@ for task in $tasks; do
         need protoc-gen-go-grpc
         [[ -d /usr/share/gocode/src/google.golang.org/grpc ]] || packages+=(golang-google-grpc-dev)
         [[ -d /usr/share/gocode/src/google.golang.org/protobuf ]] || packages+=(golang-github-golang-protobuf-1-5-dev)
+        [[ -d /usr/share/gocode/src/go.opentelemetry.io/otel ]] || packages+=(golang-opentelemetry-otel-dev)
         ;;
     monitoring)
         need prometheus

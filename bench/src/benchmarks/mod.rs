@@ -12,6 +12,7 @@ mod event_streams;
 mod everyday;
 mod failover;
 mod filter;
+mod go_client;
 mod grants;
 mod idle_consumers;
 mod kafka;
@@ -359,6 +360,12 @@ pub const ALL: &[Benchmark] = &[
         about: "CPU time per message in unary publishes of 1,000 messages. Target: at most 2 x a session",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(unary::batch_cpu(lab, name)),
+    },
+    Benchmark {
+        name: "go-unary",
+        about: "single publishes of 64 goroutines with the Go library. Target: at least 0.8 x the Rust client",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(go_client::unary(lab, name)),
     },
     Benchmark {
         name: "read-decoded",

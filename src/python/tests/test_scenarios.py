@@ -1,4 +1,4 @@
-"""Scenarios that every client must pass. They run against the blocking, asyncio and Rust clients.
+"""Scenarios that every client must pass. They run against the blocking, asyncio, Rust and Go clients.
 
 A worker program reads one command per line from stdin, and writes one response line to stdout:
 
@@ -12,6 +12,9 @@ A worker program reads one command per line from stdin, and writes one response 
 
 Any command may respond with `error REASON`. MAINSTEM_SCENARIO_WORKER names the Rust worker. The default is the example
 `scenario-worker` that Cargo builds beside the server.
+
+The Go library does not prefetch, because each delivered message has a running handler. A scenario therefore states how many
+messages it holds at a time.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta, timezone
@@ -78,10 +82,10 @@ class Worker:
         self.process.communicate()
 
 
-Start = Callable[[str], Worker]
+Start = Callable[..., Worker]
 
 
-@pytest.fixture(params=["blocking", "asyncio", "rust"])
+@pytest.fixture(params=["blocking", "asyncio", "rust", "go"])
 def start(request: pytest.FixtureRequest) -> Iterator[Start]:
     """Starts a worker for an address."""
     rust = os.environ.get("MAINSTEM_SCENARIO_WORKER")
@@ -91,9 +95,12 @@ def start(request: pytest.FixtureRequest) -> Iterator[Start]:
             pytest.skip("set MAINSTEM_SCENARIO_WORKER to the Rust worker")
     workers: list[Worker] = []
 
-    def start(address: str) -> Worker:
+    go = request.getfixturevalue("go_worker") if request.param == "go" else None
+
+    def start(address: str, held: int = 1) -> Worker:
         python = [sys.executable, str(Path(__file__).with_name("scenario_worker.py")), address, request.param]
-        workers.append(Worker([str(rust), address] if request.param == "rust" else python))
+        others = {"rust": [str(rust), address], "go": [str(go), address, str(held)]}
+        workers.append(Worker(others.get(request.param, python)))
         return workers[-1]
 
     yield start
@@ -106,16 +113,21 @@ def fill(client: Client, stream: str, count: int) -> None:
     client.publish_many(stream, [Message(stream)] * count)
 
 
-def test_an_orderly_restart_costs_no_delivery(start: Start, own_server: Server) -> None:
+def test_an_orderly_restart_costs_no_delivery(start: Start, own_server: Server, request: pytest.FixtureRequest) -> None:
     with Client(own_server.address) as client:
         fill(client, "s", 300)
         client.create_consumer("s", "c", max_deliver=1)
         worker = start(own_server.address)
         worker.do("open s c")
         handled = worker.handle(130)
-        own_server.stop()
-        own_server.start()
-        handled += worker.handle(170)
+        restart = threading.Thread(target=lambda: (own_server.stop(), own_server.start()))
+        restart.start()
+        if request.node.callspec.id == "go":
+            # A stopping node waits for the running handler.
+            while own_server.process and len(handled) < 290:
+                handled += worker.handle(1)
+        restart.join()
+        handled += worker.handle(300 - len(handled))
         worker.do("close")
         assert sorted(handled) == [(sequence, 1) for sequence in range(1, 301)]
         assert (client.consumer_info("s", "c").pending, client.dead_letters("s", "c")) == (0, [])
@@ -125,7 +137,7 @@ def test_an_ack_survives_a_lost_session(start: Start, server: Server, client: Cl
     fill(client, stream, 10)
     client.create_consumer(stream, "c")
     with Proxy(server.address) as proxy:
-        worker = start(proxy.address)
+        worker = start(proxy.address, held=10)
         worker.do(f"open {stream} c")
         taken = [worker.next() for _ in range(10)]
         proxy.cut()
@@ -163,7 +175,7 @@ def test_a_nak_follows_the_backoff_unless_it_has_a_delay(
 ) -> None:
     fill(client, stream, 2)
     client.create_consumer(stream, "c", backoff=[600])
-    worker = start(server.address)
+    worker = start(server.address, held=2)
     worker.do(f"open {stream} c")
     assert [worker.next(), worker.next()] == [(1, 1), (2, 1)]
     worker.do("nak 1")
@@ -178,7 +190,7 @@ def test_a_nak_holds_back_the_later_messages_of_its_key(
     client.create_stream(stream)
     client.publish_many(stream, [Message(f"{stream}.{key}") for key in "aaabb"])
     client.create_consumer(stream, "c", keyed=True)
-    worker = start(server.address)
+    worker = start(server.address, held=5)
     worker.do(f"open {stream} c")
     handled = []
     for _ in range(6):

@@ -47,7 +47,7 @@ impl Worker {
         let result = Some(v1::JobResult {
             id,
             error: error.map(str::to_owned),
-            dead: false,
+            ..Default::default()
         });
         self.requests
             .send(v1::WorkRequest { open: None, result })

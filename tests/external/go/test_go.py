@@ -1,115 +1,145 @@
-"""Builds the manual's Go program with Debian's Go packages, and runs it. MAINSTEM_PROGRAM names the server binary."""
+"""Tests the Go library with Debian's Go packages. test_scenarios.py has the faults that all libraries share."""
 
-from __future__ import annotations
-
-import json
+import contextlib
 import os
 import re
 import signal
 import subprocess
-import time
-from collections.abc import Callable, Iterator
+import threading
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from deployment import Deployment
+from servers import Server, cli, freeze, go, leaders, program, until
+
 ROOT = Path(__file__).resolve().parents[3]
-DECLARE, GENERATE, _ = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/develop/stubs.md").read_text(), re.DOTALL)
-TIMEOUT_SECONDS = 90
-BUILD_TIMEOUT_SECONDS = 600
-
-
-def wait_until(condition: Callable[[], Any], description: str) -> Any:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting for {description}"
-        time.sleep(0.02)
-    return result
+PROGRAMS = ["docs/examples/go", "tests/support/scenarios", "bench/go-publisher"]
 
 
 @pytest.fixture(scope="module")
-def example(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    gopath = tmp_path_factory.mktemp("go")
-    directory = gopath / "src/example"
-    directory.mkdir(parents=True)
-    env = {**os.environ, "SOURCE": str(ROOT), "GO111MODULE": "off", "GOPATH": f"{gopath}:/usr/share/gocode"}
-    # Most of the test's time is spent compiling gRPC and the standard library, so make that cheap.
-    env["GOGC"] = "800"
-    build = "go build -trimpath -ldflags=-w -gcflags='all=-N -l -dwarf=false'"
-    worker = 'cp -r "$SOURCE/docs/examples/go/worker" .; cd worker'
-    command = ["bash", "-ec", f"{GENERATE}{build}; {worker}; {build}"]
-    subprocess.run(command, cwd=directory, env=env, check=True, timeout=BUILD_TIMEOUT_SECONDS)
-    return directory / "example"
+def examples(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("examples")
+    go("build", "-o", f"{folder}/", "programs/publisher", "programs/worker")
+    return folder
 
 
-@pytest.fixture
-def env(tmp_path: Path) -> dict[str, str]:
-    (tmp_path / "mainstem").symlink_to(Path(os.environ["MAINSTEM_PROGRAM"]).resolve())
-    return {"HOME": str(tmp_path), "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+def test_code_is_formatted_vetted_and_current(tmp_path):
+    go("vet", "mainstem/...", "programs/...")
+    assert subprocess.check_output(["gofmt", "-l", "src/go", *PROGRAMS], cwd=ROOT, text=True) == ""
+    subprocess.run([ROOT / "src/go/generate.sh", tmp_path], check=True)
+    # The comments name the versions of the generators.
+    current = subprocess.run(["diff", "-rq", "-I", "^// .*protoc", tmp_path / "v1", ROOT / "src/go/v1"], check=False)
+    assert current.returncode == 0, "run src/go/generate.sh"
 
 
-@pytest.fixture
-def nodes(tmp_path: Path, env: dict[str, str]) -> Iterator[dict[str, Any]]:
-    """The ports files of a cluster, by node name."""
-    command = "mainstem dev --nodes 3 --data-dir cluster --listen 127.0.0.1:0 --monitor-listen 127.0.0.1:0"
-    log = tmp_path / "dev.log"
-    with log.open("w") as out, subprocess.Popen(command.split(), cwd=tmp_path, env=env, stdout=out, stderr=out) as dev:
-        try:
-            wait_until(lambda: dev.poll() is not None or "\nCtrl-C" in log.read_text(), "the cluster")
-            assert dev.poll() is None, log.read_text()
-            yield {n: json.loads((tmp_path / f"cluster/{n}.ports.json").read_text()) for n in ("n1", "n2", "n3")}
-        finally:
-            dev.terminate()
+def test_manual_shows_the_examples():
+    manual = (ROOT / "docs/develop/go.md").read_text()
+    for name in ("publisher", "worker"):
+        source = (ROOT / f"docs/examples/go/{name}/main.go").read_text()
+        assert len(source.splitlines()) <= 20 and source in manual
 
 
-def test_program_survives_a_leader_kill(
-    example: Path, nodes: dict[str, Any], env: dict[str, str], tmp_path: Path
-) -> None:
-    assert len(example.with_name("main.go").read_text().splitlines()) < 100
-    env["MAINSTEM_SERVER"] = ",".join(node["client"] for node in nodes.values())
-    output = tmp_path / "output"
+def test_library(server, tmp_path):
+    certificates, key = tmp_path / "certs", tmp_path / "admin.key"
+    subprocess.run([program(), "certs", "--clusters", "eu", "--out", certificates], check=True)
+    key.write_text("mst_gotest_" + "A" * 43)
+    key.chmod(0o600)
+    tls = ["--tls-cert", certificates / "eu.pem", "--tls-key", certificates / "eu-key.pem"]
+    closed = Server(tmp_path, *tls, "--admin-key-file", key)
+    closed.start()
+    try:
+        go(
+            *("test", "-count=1", "-vet=off", "mainstem", "mainstem/otelmainstem"),
+            MAINSTEM_SERVER=server.address,
+            CLOSED_SERVER=closed.address.replace("127.0.0.1", "localhost"),
+            CLOSED_CA=str(certificates / "ca.pem"),
+            CLOSED_KEY=key.read_text(),
+        )
+    finally:
+        closed.kill()
 
-    def shell(script: str) -> str:
-        return subprocess.check_output(["bash", "-ec", script], env=env, text=True, timeout=TIMEOUT_SECONDS)
 
-    def leader() -> Any:
-        shard = json.loads(shell("mainstem stream info jobs --format json"))["shards"][0]
-        # `mainstem dev` starts its nodes in order, so node N has the ID N.
-        return nodes.get(f"n{shard['leader_node']}")
+class Load:
+    """Publishes numbered messages from one Go client, and processes them with the manual's worker."""
 
-    def printed(verb: str) -> list[int]:
-        return [int(number) for number in re.findall(rf"{verb} (\d+)\n", output.read_text())]
+    def __init__(self, go_worker, examples, address, folder):
+        self.acks, self._is_stopped, self._log = [], False, folder / "worker.log"
+        pipe = subprocess.PIPE
+        self._publisher = subprocess.Popen([go_worker, address, "1"], stdin=pipe, stdout=pipe, text=True, bufsize=1)
+        with self._log.open("w") as log:
+            self._worker = subprocess.Popen([examples / "worker", address], stderr=log)
+        self._thread = threading.Thread(target=self._publish)
+        self._thread.start()
 
-    missing = subprocess.run([example, nodes["n1"]["client"]], input=b"", capture_output=True, timeout=TIMEOUT_SECONDS)
-    assert missing.returncode == 1 and b"NotFound" in missing.stderr
+    def _publish(self):
+        while not self._is_stopped:
+            print(f"publish jobs {len(self.acks)}", file=self._publisher.stdin)
+            self.acks.append(self._publisher.stdout.readline().split())
 
-    shell(DECLARE)
-    victim = wait_until(leader, "a leader")
-    addresses = [node["client"] for node in sorted(nodes.values(), key=lambda node: node != victim)]
-    with (
-        output.open("w") as out,
-        subprocess.Popen([example, *addresses], stdin=subprocess.PIPE, stdout=out, bufsize=0) as program,
-    ):
-        try:
-            assert program.stdin
-            program.stdin.writelines(b"%d\n" % number for number in range(200))
-            wait_until(lambda: printed("read") and printed("processed"), "the first job")
-            os.kill(victim["pid"], signal.SIGKILL)
-            program.stdin.writelines(b"%d\n" % number for number in range(200, 300))
-            wait_until(lambda: 299 in printed("read") and 299 in printed("processed"), "the last job")
-        finally:
-            program.kill()
-    assert printed("read") == list(range(300))
-    assert list(dict.fromkeys(printed("processed"))) == list(range(300))
+    def _processed(self):
+        assert self._worker.poll() is None, self._log.read_text()
+        return len(re.findall("processed", self._log.read_text()))
 
-    assert len(example.with_name("worker").joinpath("main.go").read_text().splitlines()) <= 40
-    shell("mainstem pub jobs 300")
-    with (
-        output.open("w") as out,
-        subprocess.Popen([example.parent / "worker/worker", *addresses], stderr=out) as worker,
-    ):
-        try:
-            wait_until(lambda: 300 in printed("processed"), "the job of the small worker")
-        finally:
-            worker.kill()
+    def advance(self):
+        acks, processed = len(self.acks), self._processed()
+        until(lambda: len(self.acks) > acks + 20)
+        until(lambda: self._processed() > processed + 20)
+
+    def finish(self):
+        """Checks that no publish has failed, and that each message was stored once."""
+        self._is_stopped = True
+        self._thread.join()
+        assert [ack[1] for ack in self.acks] == [str(number + 1) for number in range(len(self.acks))]
+        until(lambda: self._processed() >= len(self.acks))
+
+    def close(self):
+        self._is_stopped = True
+        for process in (self._publisher, self._worker):
+            process.kill()
+        self._thread.join()
+        self._publisher.communicate()
+        self._worker.wait()
+
+
+def declare(address):
+    cli(address, "stream", "create", "jobs")
+    cli(address, "consumer", "create", "jobs", "workers", "--ack-wait", "2s")
+
+
+@pytest.mark.parametrize("fault", ["kill", "freeze"])
+def test_client_finds_the_other_nodes_when_the_leader_fails(cluster, go_worker, examples, tmp_path, fault):
+    declare(cluster[0].address)
+    leader = cluster[leaders(cluster[0].address, "jobs")[0] - 1]
+    with contextlib.closing(Load(go_worker, examples, leader.address, tmp_path)) as load:
+        load.advance()
+        if fault == "kill":
+            os.kill(leader.process.pid, signal.SIGKILL)
+        else:
+            freeze(leader.process)
+        load.advance()
+        load.finish()
+
+
+@pytest.mark.parametrize("shares_names", [False, True])
+def test_planned_region_failover_fails_no_call(go_worker, examples, tmp_path, shares_names):
+    with contextlib.closing(Deployment(tmp_path)) as deployment:
+        eu, us = deployment.add("eu"), deployment.add("us")
+        if shares_names:
+            eu.run("gateway add us --share names --yes")
+            us.run("gateway add eu --share names --yes")
+        declare(eu.address)
+        us.protect(eu)
+        us.wait_for_mirror("jobs")
+        with contextlib.closing(Load(go_worker, examples, eu.address, tmp_path)) as load:
+            load.advance()
+            us.run("region failover --from eu --yes")
+            load.advance()
+            eu.fail_back(us)
+            load.advance()
+            load.finish()
+
+
+def test_publisher_reports_a_missing_stream(server, examples):
+    failed = subprocess.run([examples / "publisher", "x", server.address], capture_output=True, text=True, check=False)
+    assert failed.returncode == 1 and "NO_STREAM_FOR_SUBJECT" in failed.stderr

@@ -35,6 +35,14 @@ def released_program() -> str:
     return os.environ.get("MAINSTEM_RELEASED") or pytest.skip("set MAINSTEM_RELEASED to a released binary")
 
 
+def go(*arguments: str | Path, **environment: str) -> None:
+    """Runs a `go` command on the library and the repository's Go programs. Skips the test without the tools."""
+    root = Path(__file__).resolve().parents[3]
+    if subprocess.run([root / "deploy/build/deps.sh", "go"], check=False).returncode:
+        (pytest.fail if os.environ.get("MAINSTEM_REQUIRE_TOOLS") else pytest.skip)("Go or its packages are missing")
+    subprocess.run([root / "src/go/go.sh", *arguments], env={**os.environ, **environment}, check=True, timeout=900)
+
+
 def cli(address: str, *arguments: str) -> str:
     """Runs a `mainstem` command and returns its output."""
     command = [program(), "--server", address, *arguments]
@@ -216,6 +224,14 @@ def cluster(tmp_path: Path) -> Iterator[list[Server]]:
 def client(server: Server) -> Iterator[Client]:
     with Client(server.address) as client:
         yield client
+
+
+@pytest.fixture(scope="session")
+def go_worker(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The Go program that follows the protocol of test_scenarios.py."""
+    path = tmp_path_factory.mktemp("go") / "worker"
+    go("build", "-o", path, "programs/go-worker")
+    return path
 
 
 @pytest.fixture

@@ -73,8 +73,8 @@ class StreamServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def EnsureStream(self, request, context):
-        """Like `CreateStream`, but also succeeds if the stream exists with other values of editable settings, and changes none of them. The
-        stream must still have the requested subjects.
+        """Like `CreateStream`, but if the stream exists, applies the settings that have changed since its last declaration, and keeps other
+        edits. The call fails if a setting that cannot be edited differs, or if the edit would delete messages.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -31,24 +31,28 @@ class WorkOpen(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., consumer: _Optional[str] = ..., concurrency: _Optional[int] = ..., client: _Optional[str] = ...) -> None: ...
 
 class Job(_message.Message):
-    __slots__ = ("id", "message", "attempt")
+    __slots__ = ("id", "message", "attempt", "ack_token")
     ID_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    ACK_TOKEN_FIELD_NUMBER: _ClassVar[int]
     id: int
     message: _types_pb2.StoredMessage
     attempt: int
-    def __init__(self, id: _Optional[int] = ..., message: _Optional[_Union[_types_pb2.StoredMessage, _Mapping]] = ..., attempt: _Optional[int] = ...) -> None: ...
+    ack_token: str
+    def __init__(self, id: _Optional[int] = ..., message: _Optional[_Union[_types_pb2.StoredMessage, _Mapping]] = ..., attempt: _Optional[int] = ..., ack_token: _Optional[str] = ...) -> None: ...
 
 class JobResult(_message.Message):
-    __slots__ = ("id", "error", "dead")
+    __slots__ = ("id", "error", "dead", "retry_after_us")
     ID_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     DEAD_FIELD_NUMBER: _ClassVar[int]
+    RETRY_AFTER_US_FIELD_NUMBER: _ClassVar[int]
     id: int
     error: str
     dead: bool
-    def __init__(self, id: _Optional[int] = ..., error: _Optional[str] = ..., dead: bool = ...) -> None: ...
+    retry_after_us: int
+    def __init__(self, id: _Optional[int] = ..., error: _Optional[str] = ..., dead: bool = ..., retry_after_us: _Optional[int] = ...) -> None: ...
 
 class TailRequest(_message.Message):
     __slots__ = ("namespace", "stream", "shards", "start", "filters", "stop_at_tail", "consistency", "watch")

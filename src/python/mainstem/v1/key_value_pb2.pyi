@@ -31,7 +31,7 @@ class KeyEntry(_message.Message):
     def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ..., revision: _Optional[int] = ..., time_us: _Optional[int] = ..., deleted: bool = ...) -> None: ...
 
 class CreateBucketRequest(_message.Message):
-    __slots__ = ("namespace", "bucket", "history", "replicas", "shards", "max_age_us", "marker_ttl_us", "max_value_bytes", "durability")
+    __slots__ = ("namespace", "bucket", "history", "replicas", "shards", "max_age_us", "marker_ttl_us", "max_value_bytes", "durability", "ensure")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
@@ -41,6 +41,7 @@ class CreateBucketRequest(_message.Message):
     MARKER_TTL_US_FIELD_NUMBER: _ClassVar[int]
     MAX_VALUE_BYTES_FIELD_NUMBER: _ClassVar[int]
     DURABILITY_FIELD_NUMBER: _ClassVar[int]
+    ENSURE_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     bucket: str
     history: int
@@ -50,7 +51,8 @@ class CreateBucketRequest(_message.Message):
     marker_ttl_us: int
     max_value_bytes: int
     durability: _types_pb2.Durability
-    def __init__(self, namespace: _Optional[str] = ..., bucket: _Optional[str] = ..., history: _Optional[int] = ..., replicas: _Optional[int] = ..., shards: _Optional[int] = ..., max_age_us: _Optional[int] = ..., marker_ttl_us: _Optional[int] = ..., max_value_bytes: _Optional[int] = ..., durability: _Optional[_Union[_types_pb2.Durability, str]] = ...) -> None: ...
+    ensure: bool
+    def __init__(self, namespace: _Optional[str] = ..., bucket: _Optional[str] = ..., history: _Optional[int] = ..., replicas: _Optional[int] = ..., shards: _Optional[int] = ..., max_age_us: _Optional[int] = ..., marker_ttl_us: _Optional[int] = ..., max_value_bytes: _Optional[int] = ..., durability: _Optional[_Union[_types_pb2.Durability, str]] = ..., ensure: bool = ...) -> None: ...
 
 class CreateBucketResponse(_message.Message):
     __slots__ = ("existed",)

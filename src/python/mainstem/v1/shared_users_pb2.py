@@ -14,14 +14,14 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1emainstem/v1/shared_users.proto\x12\x0bmainstem.v1\"G\n\x13ListLockoutsRequest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x0f\n\x07streams\x18\x02 \x03(\t\x12\x0e\n\x06\x66orced\x18\x03 \x01(\x08\"a\n\x14ListLockoutsResponse\x12&\n\x08lockouts\x18\x01 \x03(\x0b\x32\x14.mainstem.v1.Lockout\x12\x10\n\x08unlisted\x18\x02 \x01(\r\x12\x0f\n\x07problem\x18\x03 \x01(\t\"\'\n\x07Lockout\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\"&\n\x13RestoreUsersRequest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\"\x9c\x01\n\x14RestoreUsersResponse\x12\x10\n\x08restored\x18\x01 \x03(\t\x12\x41\n\x08\x66\x61ilures\x18\x02 \x03(\x0b\x32/.mainstem.v1.RestoreUsersResponse.FailuresEntry\x1a/\n\rFailuresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x32\x90\x02\n\x11SharedUserService\x12S\n\x0cListLockouts\x12 .mainstem.v1.ListLockoutsRequest\x1a!.mainstem.v1.ListLockoutsResponse\x12S\n\x0cRestoreUsers\x12 .mainstem.v1.RestoreUsersRequest\x1a!.mainstem.v1.RestoreUsersResponse\x12Q\n\nAdoptUsers\x12 .mainstem.v1.RestoreUsersRequest\x1a!.mainstem.v1.RestoreUsersResponseB\x18Z\x16mainstem/v1;mainstemv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1emainstem/v1/shared_users.proto\x12\x0bmainstem.v1\"G\n\x13ListLockoutsRequest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x0f\n\x07streams\x18\x02 \x03(\t\x12\x0e\n\x06\x66orced\x18\x03 \x01(\x08\"a\n\x14ListLockoutsResponse\x12&\n\x08lockouts\x18\x01 \x03(\x0b\x32\x14.mainstem.v1.Lockout\x12\x10\n\x08unlisted\x18\x02 \x01(\r\x12\x0f\n\x07problem\x18\x03 \x01(\t\"\'\n\x07Lockout\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\"&\n\x13RestoreUsersRequest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\"\x9c\x01\n\x14RestoreUsersResponse\x12\x10\n\x08restored\x18\x01 \x03(\t\x12\x41\n\x08\x66\x61ilures\x18\x02 \x03(\x0b\x32/.mainstem.v1.RestoreUsersResponse.FailuresEntry\x1a/\n\rFailuresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x32\x90\x02\n\x11SharedUserService\x12S\n\x0cListLockouts\x12 .mainstem.v1.ListLockoutsRequest\x1a!.mainstem.v1.ListLockoutsResponse\x12S\n\x0cRestoreUsers\x12 .mainstem.v1.RestoreUsersRequest\x1a!.mainstem.v1.RestoreUsersResponse\x12Q\n\nAdoptUsers\x12 .mainstem.v1.RestoreUsersRequest\x1a!.mainstem.v1.RestoreUsersResponseBK\n\x0f\x64\x65v.mainstem.v1B\x10SharedUsersProtoP\x01Z\x16mainstem/v1;mainstemv1\xaa\x02\x0bMainstem.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mainstem.v1.shared_users_pb2', _globals)
 if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
-  _globals['DESCRIPTOR']._serialized_options = b'Z\026mainstem/v1;mainstemv1'
+  _globals['DESCRIPTOR']._serialized_options = b'\n\017dev.mainstem.v1B\020SharedUsersProtoP\001Z\026mainstem/v1;mainstemv1\252\002\013Mainstem.V1'
   _globals['_RESTOREUSERSRESPONSE_FAILURESENTRY']._options = None
   _globals['_RESTOREUSERSRESPONSE_FAILURESENTRY']._serialized_options = b'8\001'
   _globals['_LISTLOCKOUTSREQUEST']._serialized_start=47

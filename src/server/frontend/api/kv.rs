@@ -45,6 +45,7 @@ async fn create_bucket(call: Call, body: Body) -> Result<Response, ApiError> {
         marker_ttl_us: query.micros("marker_ttl")?,
         max_value_bytes: query.number("max_value_bytes")?,
         durability: durability.unwrap_or_default().into(),
+        ensure: false,
     };
     if !call.body(body).await?.is_empty() {
         let message = "a bucket's settings are query parameters, not a body; to set a value, use /v1/kv/BUCKET/KEY";

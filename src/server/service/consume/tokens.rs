@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use bytes::Bytes;
 use prost::Message as _;
 
 use super::session::resume::{self, History, Token};
@@ -47,6 +48,43 @@ fn parse_tokens(acks: &[v1::TokenAck]) -> Result<Vec<AckToken>, ServiceError> {
     Ok(tokens)
 }
 
+/// Creates the ack tokens of one request or session.
+pub(super) struct TokenIssuer {
+    template: AckToken,
+    origin: Token,
+}
+
+impl TokenIssuer {
+    /// `request` is the ID of the `Pull` that holds the messages, or 0 for a session.
+    pub fn new(
+        (namespace, stream, consumer): (&str, &str, &str),
+        resume_token: &Bytes,
+        request: u64,
+    ) -> Result<Self, ServiceError> {
+        Ok(Self {
+            template: AckToken {
+                namespace: namespace.to_owned(),
+                stream: stream.to_owned(),
+                consumer: consumer.to_owned(),
+                request,
+                ..AckToken::default()
+            },
+            origin: resume::decode(resume_token)?.unwrap_or_default(),
+        })
+    }
+
+    pub fn issue(&self, message: &v1::StoredMessage, attempt: u32) -> String {
+        let token = AckToken {
+            resume_token: self.origin.for_shard(message.shard as usize).encode_to_vec().into(),
+            shard: message.shard,
+            sequence: message.sequence,
+            attempt,
+            ..self.template.clone()
+        };
+        token.to_text()
+    }
+}
+
 impl DeliveryHandler {
     /// Returns the next messages with their ack tokens. Hold the returned permit until the response has been sent.
     #[boxed]
@@ -66,22 +104,14 @@ impl DeliveryHandler {
             token_bytes: TOKEN_BYTES_MAX + 2 * names,
         };
         let (mut response, memory) = self.serve_call(context, &request, call).await?;
-        let origin = resume::decode(&response.resume_token)?.unwrap_or_default();
-        let mut token = AckToken {
-            namespace: request.namespace,
-            stream: request.stream,
-            consumer: request.consumer,
-            request: call.id,
-            ..AckToken::default()
-        };
+        let names = (&*request.namespace, &*request.stream, &*request.consumer);
+        let tokens = TokenIssuer::new(names, &response.resume_token, call.id)?;
         for pulled in &mut response.messages {
-            let Some(delivery) = &pulled.delivery else { continue };
-            let Some(message) = &delivery.message else { continue };
-            if token.resume_token.is_empty() || token.shard != message.shard {
-                token.resume_token = origin.for_shard(message.shard as usize).encode_to_vec().into();
+            if let Some(delivery) = &pulled.delivery
+                && let Some(message) = &delivery.message
+            {
+                pulled.ack_token = tokens.issue(message, delivery.attempt);
             }
-            (token.shard, token.sequence, token.attempt) = (message.shard, message.sequence, delivery.attempt);
-            pulled.ack_token = token.to_text();
         }
         Ok((response, memory))
     }

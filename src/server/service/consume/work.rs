@@ -14,11 +14,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::DeliveryHandler;
 use super::claimer::ack_wait;
 use super::session::UNRESPONSIVE;
+use super::tokens::TokenIssuer;
 use crate::base::reason;
 use crate::broker::error::ReadError;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
 use crate::wire::v1::consume_session_request::Frame;
-use crate::wire::v1::{self, AckKind, ConsumerSharing};
+use crate::wire::v1::{self, AckKind, AckPolicy, ConsumerSharing};
 use crate::{OPEN_TIMEOUT, ServiceError};
 
 const CONCURRENCY_MAX: u32 = 256;
@@ -90,7 +91,13 @@ async fn run<E: From<ServiceError> + 'static>(
         };
         worker.send(Frame::Open(request)).await;
         let opened = responses.try_next().await?.and_then(|first| first.opened);
-        worker.resume(opened.ok_or_else(ServiceError::stopping)?).await;
+        let opened = opened.ok_or_else(ServiceError::stopping)?;
+        let spec = opened.consumer.as_ref().and_then(|consumer| consumer.spec.as_ref());
+        // `Settle` would make an ack cumulative under the policy `all`.
+        let is_explicit = spec.is_some_and(|spec| !matches!(spec.ack(), AckPolicy::All | AckPolicy::None));
+        let names = (&*open.namespace, &*open.stream, &*open.consumer);
+        worker.tokens = Some(TokenIssuer::new(names, &opened.resume_token, 0)?).filter(|_| is_explicit);
+        worker.resume(opened).await;
         worker
             .serve(open.concurrency.max(1) as usize, &mut input, responses, output)
             .await?;
@@ -101,6 +108,7 @@ async fn run<E: From<ServiceError> + 'static>(
 #[derive(Default)]
 struct Worker {
     session: v1::ConsumeOpened,
+    tokens: Option<TokenIssuer>,
     /// The input of the session, until the worker closes it.
     frames: Option<mpsc::Sender<Frame>>,
     /// The jobs without a result, by ID, each with its progress report. That is `None` if the delivery was voided.
@@ -231,12 +239,18 @@ impl Worker {
             if let Some(known) = self.open.values_mut().flatten().find(is_same) {
                 *known = progress;
             } else {
+                let ack_token = self
+                    .tokens
+                    .as_ref()
+                    .map(|tokens| tokens.issue(&message, delivery.attempt));
+                let ack_token = ack_token.unwrap_or_default();
                 self.last_job += 1;
                 self.open.insert(self.last_job, Some(progress));
                 self.unsent.push_back(v1::Job {
                     id: self.last_job,
                     message: Some(message),
                     attempt: delivery.attempt,
+                    ack_token,
                 });
             }
         }
@@ -249,6 +263,11 @@ impl Worker {
                 result.id
             ))
         };
+        if result.retry_after_us.is_some() && result.error.is_none() {
+            return Err(bad_request(
+                "a result with `retry_after_us` needs an `error`".to_owned(),
+            ));
+        }
         let Some(mut ack) = self.open.remove(&result.id).ok_or_else(unknown)? else {
             return Ok(());
         };
@@ -259,6 +278,7 @@ impl Worker {
             (ack.kind, ack.session) = (AckKind::Done.into(), NO_SESSION);
         } else {
             ack.set_kind(AckKind::Return);
+            ack.delay_us = result.retry_after_us.unwrap_or(ack.delay_us);
         }
         self.last_frame += 1;
         self.unconfirmed.insert(self.last_frame, ack.clone());

@@ -85,7 +85,7 @@ impl KeyValueHandler {
             max_value_bytes: request.max_value_bytes,
             durability: v1::Durability::default(),
         };
-        let request = v1::CreateStreamRequest {
+        let declaration = v1::CreateStreamRequest {
             spec: Some(v1::StreamSpec {
                 namespace: bucket.namespace.clone(),
                 durability: request.durability,
@@ -93,7 +93,11 @@ impl KeyValueHandler {
             }),
             request_id: String::new(),
         };
-        let created = self.streams.create_stream(context, request).await;
+        let created = if request.ensure {
+            self.streams.ensure_stream(context, declaration).await
+        } else {
+            self.streams.create_stream(context, declaration).await
+        };
         Ok(v1::CreateBucketResponse {
             existed: created.map_err(|error| bucket.explain(error))?.existed,
         })

@@ -1,0 +1,191 @@
+package mainstem_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"reflect"
+	"strings"
+	"testing"
+	"time"
+
+	"mainstem"
+	pb "mainstem/v1"
+)
+
+func equal(t *testing.T, got, want any) {
+	t.Helper()
+	if !reflect.DeepEqual(got, want) {
+		t.Fatalf("got %v, want %v", got, want)
+	}
+}
+
+func is(t *testing.T, err, kind error) {
+	t.Helper()
+	if !errors.Is(err, kind) {
+		t.Fatalf("got %v, want %v", err, kind)
+	}
+}
+
+// filled returns a client, and a stream with empty messages and the consumer "c".
+func filled(t *testing.T, count int) (*mainstem.Client, string) {
+	client, stream := connect(), t.Name()
+	t.Cleanup(client.Close)
+	check(client.EnsureStream(ctx, &pb.StreamSpec{Name: stream}))
+	check(client.EnsureConsumer(ctx, &pb.ConsumerSpec{Stream: stream, Name: "c"}))
+	messages := make([]mainstem.Message, count)
+	for index := range messages {
+		messages[index].Subject = stream
+	}
+	must(client.PublishBatch(ctx, stream, messages))
+	return client, stream
+}
+
+func TestInvalidSettingsNameTheCause(t *testing.T) {
+	local := []string{"127.0.0.1:1"}
+	for cause, config := range map[string]mainstem.Config{
+		"no server":    {},
+		"HOST:PORT":    {Servers: []string{"http://localhost:7411"}},
+		"without TLS":  {Servers: []string{"example.invalid:7411"}, Key: "mst_a"},
+		"one API key":  {Servers: local, KeyFile: os.DevNull},
+		"PEM":          {Servers: local, CAFile: os.DevNull},
+		"no such file": {Servers: local, KeyFile: filepath.Join(t.TempDir(), "key")},
+	} {
+		if _, err := mainstem.NewClient(config); err == nil || !strings.Contains(err.Error(), cause) {
+			t.Errorf("got %v, want %q", err, cause)
+		}
+	}
+}
+
+func TestKeyAndTLS(t *testing.T) {
+	config := mainstem.Config{Servers: []string{os.Getenv("CLOSED_SERVER")}, CAFile: os.Getenv("CLOSED_CA")}
+	ensure := func() error {
+		client := must(mainstem.NewClient(config))
+		defer client.Close()
+		return client.EnsureStream(ctx, &pb.StreamSpec{Name: "secret"})
+	}
+	is(t, ensure(), mainstem.ErrDenied)
+	config.KeyFile = filepath.Join(t.TempDir(), "key")
+	check(os.WriteFile(config.KeyFile, []byte("\uFEFF"+os.Getenv("CLOSED_KEY")+"\r\n"), 0o600))
+	check(ensure())
+}
+
+func TestErrorsHaveKinds(t *testing.T) {
+	client, stream := filled(t, 1)
+	_, err := client.Publish(ctx, mainstem.Message{Subject: "nowhere"})
+	is(t, err, mainstem.ErrNotFound)
+	_, err = client.PublishIf(ctx, mainstem.Message{Subject: stream}, 0)
+	is(t, err, mainstem.ErrConflict)
+	_, err = client.Publish(ctx, mainstem.Message{Subject: "\xff"})
+	equal(t, err != nil && !errors.Is(err, mainstem.ErrUnavailable), true)
+	is(t, client.Work(ctx, stream, "missing", mainstem.WorkOptions{}, nil), mainstem.ErrNotFound)
+
+	ended, cancel := context.WithCancel(ctx)
+	cancel()
+	is(t, client.Tail(ended, stream, mainstem.TailOptions{}, nil), context.Canceled)
+	client.Close()
+	_, err = client.Publish(ctx, mainstem.Message{Subject: stream})
+	equal(t, fmt.Sprint(err), "mainstem: the client is closed")
+}
+
+func TestStoppedWorkerKeepsItsAcksAndUsesNoAttempt(t *testing.T) {
+	client, stream := filled(t, 4)
+	var seen []string
+	work := func(stopAt uint64, result error) {
+		running, stop := context.WithCancel(ctx)
+		defer stop()
+		check(client.Work(running, stream, "c", mainstem.WorkOptions{}, func(_ context.Context, job *mainstem.Job) error {
+			seen = append(seen, fmt.Sprint(job.Sequence, "/", job.Attempt))
+			if job.Sequence == 1 {
+				return mainstem.DeadLetter(errors.New("invalid \xff"))
+			}
+			if job.Sequence == stopAt {
+				stop()
+				return result
+			}
+			return nil
+		}))
+	}
+	work(2, nil)
+	work(3, context.Canceled)
+	work(4, nil)
+	equal(t, seen, []string{"1/1", "2/1", "3/1", "3/1", "4/1"})
+	dead := must(pb.NewConsumerServiceClient(client.Conn()).ListDeadLetters(ctx, &pb.ListDeadLettersRequest{Stream: stream, Name: "c"}))
+	equal(t, dead.Letters[0].Reason, "invalid \uFFFD")
+}
+
+func TestTailReportsDeletedMessages(t *testing.T) {
+	client, stream := filled(t, 1)
+	options := mainstem.TailOptions{StopAtEnd: true}
+	var sequences []uint64
+	tail := func() error {
+		return client.Tail(ctx, stream, options, func(page mainstem.Page) error {
+			for _, message := range page.Messages {
+				sequences = append(sequences, message.Sequence)
+			}
+			options.Cursor = page.Cursor
+			return nil
+		})
+	}
+	check(tail())
+	must(client.PublishBatch(ctx, stream, []mainstem.Message{{Subject: stream}, {Subject: stream}}))
+	purge := &pb.PurgeStreamRequest{Name: stream, Upto: &pb.PurgeStreamRequest_Keep{Keep: 1}}
+	must(pb.NewStreamServiceClient(client.Conn()).PurgeStream(ctx, purge))
+	var gone *mainstem.TruncatedError
+	equal(t, errors.As(tail(), &gone), true)
+	options.Cursor = gone.Cursor
+	check(tail())
+	equal(t, append(sequences, gone.From, gone.To), []uint64{1, 3, 2, 3})
+}
+
+func TestBucket(t *testing.T) {
+	client := connect()
+	defer client.Close()
+	must(client.EnsureBucket(ctx, &pb.CreateBucketRequest{Bucket: "b"}))
+	bucket := must(client.EnsureBucket(ctx, &pb.CreateBucketRequest{Bucket: "b", History: 3}))
+	must(bucket.Put(ctx, "a", nil))
+	must(bucket.Put(ctx, "b", nil))
+	var changes []string
+	done := errors.New("done")
+	is(t, bucket.Watch(ctx, "a", func(entries []mainstem.Entry, caughtUp bool) error {
+		for _, entry := range entries {
+			if changes = append(changes, fmt.Sprint(entry.Key, " ", entry.Deleted)); entry.Deleted {
+				return done
+			}
+		}
+		if caughtUp {
+			return bucket.Delete(ctx, "a")
+		}
+		return nil
+	}), done)
+	equal(t, changes, []string{"a false", "a true"})
+	equal(t, must(bucket.Keys(ctx, "")), []string{"b"})
+	_, err := bucket.Get(ctx, "a")
+	is(t, err, mainstem.ErrNotFound)
+}
+
+func TestLockIsRenewedUntilItIsLost(t *testing.T) {
+	client := connect()
+	defer client.Close()
+	bucket := must(client.EnsureBucket(ctx, &pb.CreateBucketRequest{Bucket: "locks"}))
+	options := mainstem.LockOptions{Lease: 6 * time.Second, NoWait: true}
+	var tokens []uint64
+	is(t, bucket.WithLock(ctx, "k", options, func(held context.Context, token uint64) error {
+		tokens = append(tokens, token)
+		time.Sleep(options.Lease + 100*time.Millisecond)
+		check(held.Err())
+		is(t, bucket.WithLock(ctx, "k", options, nil), mainstem.ErrLockHeld)
+		check(bucket.Delete(ctx, "k"))
+		<-held.Done()
+		return nil
+	}), mainstem.ErrLockLost)
+	for range "ab" {
+		check(bucket.WithLock(ctx, "k", options, func(_ context.Context, token uint64) error {
+			equal(t, token > tokens[len(tokens)-1], true)
+			tokens = append(tokens, token)
+			return nil
+		}))
+	}
+}

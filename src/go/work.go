@@ -1,0 +1,164 @@
+package mainstem
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"sync"
+	"time"
+
+	pb "mainstem/v1"
+)
+
+const (
+	// stopTimeout limits the wait for the last acks.
+	stopTimeout = 10 * time.Second
+	// unconfirmedMax is the number of acks that one Settle request takes.
+	unconfirmedMax = 1000
+)
+
+// Handler processes a job. Returning nil acknowledges it. After an error, the job is retried after the consumer's
+// backoff, or after a second; see also [RetryAfter] and [DeadLetter].
+//
+// The context ends when the worker stops or loses its connection. An error is then not reported.
+type Handler func(ctx context.Context, job *Job) error
+
+// WorkOptions has the settings of [Client.Work].
+type WorkOptions struct {
+	// Concurrency is the number of handlers that run at a time, at most 256. Zero means one.
+	// Two jobs with the same key of a keyed consumer never run together.
+	Concurrency uint32
+}
+
+// Work passes a consumer's messages to handle, at least once each. A job can take longer than the ack wait.
+//
+// When ctx ends, Work waits for the running handlers, and returns nil once their acks are durable. The unfinished jobs
+// do not use up an attempt. Work also returns after a permanent error, such as a deleted consumer.
+func (c *Client) Work(ctx context.Context, stream, consumer string, options WorkOptions, handle Handler) error {
+	name := fmt.Sprintf("%.24s (pid %d)", filepath.Base(os.Args[0]), os.Getpid())
+	w := &worker{client: c, handle: handle, open: &pb.WorkOpen{
+		Namespace: c.config.Namespace, Stream: stream, Consumer: consumer, Concurrency: options.Concurrency, Client: name,
+	}}
+	err := c.retry(ctx, call{isSession: true}, w.session)
+	if ctx.Err() == nil {
+		return err
+	}
+	if len(w.unconfirmed) == 0 {
+		return nil
+	}
+	last, cancel := context.WithTimeout(context.Background(), stopTimeout)
+	defer cancel()
+	return c.retry(last, call{isWrite: true}, w.confirm)
+}
+
+type worker struct {
+	client *Client
+	open   *pb.WorkOpen
+	handle Handler
+	mutex  sync.Mutex
+	// unconfirmed has the tokens of the latest finished jobs. Only the orderly end of a session confirms their acks.
+	unconfirmed []string
+}
+
+// confirm repeats the acks that a failed session may have lost.
+func (w *worker) confirm(ctx context.Context, at attempt) error {
+	if len(w.unconfirmed) == 0 {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, stopTimeout)
+	defer cancel()
+	_, err := acknowledge(ctx, at, w.unconfirmed)
+	if err == nil {
+		w.unconfirmed = nil
+	}
+	return err
+}
+
+// session returns after all of its handlers, so that the jobs of two sessions never overlap.
+func (w *worker) session(ctx context.Context, at attempt) error {
+	if err := w.confirm(ctx, at); err != nil {
+		return err
+	}
+	// The call outlives ctx, because closing it in order stores the last results.
+	callCtx, hangUp := context.WithCancel(context.Background())
+	defer hangUp()
+	stream, err := pb.NewDecodedServiceClient(at).Work(callCtx)
+	if err != nil {
+		return err
+	}
+	// If Send fails, Recv returns the reason.
+	_ = stream.Send(&pb.WorkRequest{Open: w.open})
+
+	active, deactivate := context.WithCancel(ctx)
+	defer deactivate()
+	jobs, ended := make(chan *pb.Job), make(chan error, 1)
+	go func() {
+		defer deactivate()
+		ended <- receive(active, stream, jobs)
+	}()
+	var handlers sync.WaitGroup
+	for active.Err() == nil {
+		select {
+		case job := <-jobs:
+			handlers.Add(1)
+			go func() {
+				defer handlers.Done()
+				w.run(active, stream, job)
+			}()
+		case <-active.Done():
+		}
+	}
+	handlers.Wait()
+
+	_ = stream.CloseSend()
+	defer time.AfterFunc(stopTimeout, hangUp).Stop()
+	if err = <-ended; err == io.EOF && ctx.Err() != nil {
+		w.unconfirmed = nil
+		return nil
+	}
+	return err
+}
+
+// receive reads until the call ends. It discards the jobs that arrive after ctx has ended.
+func receive(ctx context.Context, stream pb.DecodedService_WorkClient, jobs chan<- *pb.Job) error {
+	for {
+		job, err := stream.Recv()
+		if err != nil {
+			return err
+		}
+		select {
+		case jobs <- job:
+		case <-ctx.Done():
+		}
+	}
+}
+
+func (w *worker) run(ctx context.Context, stream pb.DecodedService_WorkClient, received *pb.Job) {
+	if ctx.Err() != nil {
+		return
+	}
+	job := &Job{decode(received.Message), w.open.Stream, w.open.Consumer, received.Attempt, w.client, received.AckToken}
+	end := func(error) {}
+	if tracer := w.client.config.Tracer; tracer != nil {
+		ctx, end = tracer.Process(ctx, job)
+	}
+	err := w.handle(ctx, job)
+	end(err)
+	result := resultOf(received.Id, err)
+	if err != nil && ctx.Err() != nil && !result.Dead {
+		return
+	}
+	if err != nil {
+		w.client.config.Logf("attempt %d of message %d:%d in %s failed: %q", job.Attempt, job.Shard, job.Sequence, job.Stream, err)
+	}
+	w.mutex.Lock()
+	defer w.mutex.Unlock()
+	if err == nil && received.AckToken != "" {
+		if w.unconfirmed = append(w.unconfirmed, received.AckToken); len(w.unconfirmed) > unconfirmedMax {
+			w.unconfirmed = w.unconfirmed[1:]
+		}
+	}
+	_ = stream.Send(&pb.WorkRequest{Result: result})
+}
