@@ -80,7 +80,7 @@ stage() {
     mkdir -p "$share/doc/mainstem"
     "${PYTHON:-python3}" deploy/build/licenses.py >"$share/doc/mainstem/THIRD-PARTY-LICENSES"
     # The manual, and the files that it links to.
-    tar -c --exclude=__pycache__ --exclude='.*' --exclude=venv -- *.md LICENSE docs proto/mainstem/v1 bench/README.md \
+    tar -c --exclude=__pycache__ --exclude='.*' --exclude=venv -- *.md LICENSE docs proto/mainstem/v1 proto/{README.md,buf.yaml,service-config.json} bench/README.md \
         src/client/README.md deploy/{Dockerfile*,compose,grafana,helm,kubernetes,prometheus,systemd} |
         tar -x --no-same-owner -C "$share/doc/mainstem"
     chmod -R u=rwX,go=rX "$prefix"

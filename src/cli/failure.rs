@@ -139,13 +139,14 @@ impl Failure {
 
 impl From<ClientError> for Failure {
     fn from(e: ClientError) -> Self {
+        let is_at_limit = ["LIMIT_REACHED", "QUOTA_EXCEEDED", "SUBJECT_FULL"].contains(&e.reason.as_str());
         let exit = if e.is_expectation_failed() {
             Exit::Expectation
         } else if DENIALS.contains(&e.reason.as_str()) {
             Exit::Denied
         } else if e.is_not_found() || e.reason == "NOT_RETAINED" {
             Exit::NotFound
-        } else if e.is_unavailable() || e.code == tonic::Code::ResourceExhausted {
+        } else if e.is_unavailable() || e.code == tonic::Code::ResourceExhausted || is_at_limit {
             Exit::Unavailable
         } else if e.code == tonic::Code::InvalidArgument {
             Exit::Usage

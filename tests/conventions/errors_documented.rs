@@ -20,7 +20,10 @@ fn error_reference_is_up_to_date() {
             Some(_) => "see `retry`",
             None => reason.retry.as_str(),
         };
-        let (word, code, meaning) = (reason.word, code_name(grpc_code(reason.code)), reason.meaning);
+        let classes = std::iter::once(reason.retry).chain(reason.or);
+        let mut codes = Vec::from_iter(classes.map(|class| code_name(grpc_code(reason.status_code(class)))));
+        codes.dedup();
+        let (word, code, meaning) = (reason.word, codes.join(" or "), reason.meaning);
         expected += &format!("| `{word}` | {code} | {retry} | {meaning} |\n");
     }
     in_sync(PAGE, &expected);

@@ -41,6 +41,18 @@ pub struct Reason {
     pub meaning: &'static str,
 }
 
+impl Reason {
+    /// Returns the gRPC status code for an error of class `retry`. The code alone tells whether a retry can succeed.
+    pub fn status_code(&self, retry: RetryClass) -> Code {
+        match (self.code, retry) {
+            (Code::Aborted | Code::ResourceExhausted, RetryClass::CannotWork) => Code::FailedPrecondition,
+            (Code::FailedPrecondition, RetryClass::DidNotHappen) => Code::Aborted,
+            (Code::Internal, RetryClass::DidNotHappen) => Code::Unavailable,
+            (code, _) => code,
+        }
+    }
+}
+
 impl std::fmt::Display for Reason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.word)

@@ -24,6 +24,7 @@ _BYTES_MAX = 256 << 10
 _ROUTES_MAX = 4_096
 # A single message may be the cause of a rejection with one of these codes.
 _REJECTIONS = {
+    StatusCode.ABORTED,
     StatusCode.FAILED_PRECONDITION,
     StatusCode.INVALID_ARGUMENT,
     StatusCode.NOT_FOUND,

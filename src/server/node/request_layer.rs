@@ -180,7 +180,7 @@ where
         let principal = match refusal {
             Ok(principal) => principal,
             Err(refusal) => {
-                observed.end(grpc_code(refusal.reason.code));
+                observed.end(grpc_code(refusal.reason.status_code(refusal.retry)));
                 let response = refusal.into_status().into_http::<Body>().map(|body| ObservedBody {
                     body,
                     observed,

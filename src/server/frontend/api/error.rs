@@ -14,6 +14,7 @@ use tonic_types::pb::ErrorInfo;
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
 use crate::console::guard::Rejection;
+use crate::grpc::grpc_code;
 use crate::service::ServiceError;
 use crate::wire::code_name;
 
@@ -61,9 +62,12 @@ impl From<Status> for ApiError {
         let Some(info) = status.get_details_error_info() else {
             return ServiceError::from_transport(&status).into();
         };
+        // An HTTP status shows the category of an error, such as a conflict, even if a retry cannot succeed.
+        let reason = reason::ALL.iter().find(|reason| reason.word == info.reason);
+        let code = reason.map_or(status.code(), |reason| grpc_code(reason.code));
         let error = Self {
-            status: http_status(status.code()),
-            code: status.code(),
+            status: http_status(code),
+            code,
             message: status.message().to_owned(),
             info: Box::new(ErrorInfo {
                 reason: info.reason,

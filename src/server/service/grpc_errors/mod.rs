@@ -59,7 +59,14 @@ impl ServiceError {
             metadata.insert("cluster".to_owned(), cluster.into());
         }
         let details = ErrorDetails::with_error_info(self.reason.word, DOMAIN, metadata);
-        Status::with_error_details(grpc_code(self.reason.code), truncate_message(self.message), details)
+        let code = grpc_code(self.reason.status_code(self.retry));
+        let mut status = Status::with_error_details(code, truncate_message(self.message), details);
+        if self.retry_after_s > 0 {
+            // The retry policies of gRPC's libraries wait for this time instead of their backoff.
+            let delay_ms = u64::from(self.retry_after_s) * 1_000;
+            status.metadata_mut().insert("grpc-retry-pushback-ms", delay_ms.into());
+        }
+        status
     }
 }
 
@@ -75,7 +82,7 @@ mod tests {
     use tonic_types::StatusExt as _;
 
     use crate::ServiceError;
-    use crate::base::reason;
+    use crate::base::{RetryClass, reason};
 
     #[test]
     fn every_error_fits_in_client_trailer_limit() {
@@ -104,6 +111,42 @@ mod tests {
             assert!(message.starts_with("there is no ") && message.ends_with(" here; try again"));
             assert!(message.contains(" bytes left out] "));
         }
+    }
+
+    #[test]
+    fn code_alone_tells_whether_a_retry_can_succeed() {
+        let retryable = [
+            Code::Unavailable,
+            Code::ResourceExhausted,
+            Code::Aborted,
+            Code::DeadlineExceeded,
+            Code::Unknown,
+        ];
+        for reason in reason::ALL {
+            for retry in std::iter::once(reason.retry).chain(reason.or) {
+                let error = ServiceError {
+                    retry,
+                    ..ServiceError::new(*reason, "a test")
+                };
+                let is_retryable = retryable.contains(&error.into_status().code());
+                match retry {
+                    RetryClass::DidNotHappen => assert!(is_retryable, "{reason}"),
+                    RetryClass::CannotWork => assert!(!is_retryable, "{reason}"),
+                    // An unknown outcome can be final, as with `TOO_LATE_TO_REPEAT`.
+                    RetryClass::MayHaveHappened => {}
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn rate_quota_delays_the_retries_of_stubs() {
+        let error = ServiceError {
+            retry_after_s: 2,
+            ..ServiceError::new(reason::QUOTA_EXCEEDED, "a test")
+        };
+        let status = error.into_status();
+        assert_eq!(status.metadata().get("grpc-retry-pushback-ms"), Some(&2_000.into()));
     }
 
     #[test]
