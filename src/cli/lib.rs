@@ -36,6 +36,7 @@ mod markdown;
 mod mirror;
 mod node;
 mod output;
+mod payloads;
 mod publish;
 mod quarantine;
 mod region;

@@ -11,7 +11,8 @@ use super::access::{self, Traffic};
 use super::annotations;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
-use super::output::{self, message_json, printable};
+use super::output::{self, printable};
+use super::payloads::{Payloads, ProtobufArgs};
 use super::scheduled::Schedule;
 use super::stream::messages::{describe_tails, explain_unmatched_filters};
 use super::suggest;
@@ -62,7 +63,7 @@ pub struct SubArgs {
     shard: Vec<u32>,
 
     /// Print only the payloads, unescaped, each followed by --delimiter
-    #[arg(long, conflicts_with = "jsonl")]
+    #[arg(long, conflicts_with_all = ["jsonl", "descriptor_set"])]
     raw: bool,
 
     /// Print each message as a JSON line that `mainstem pub --jsonl` accepts
@@ -72,6 +73,9 @@ pub struct SubArgs {
     /// With --raw: text to print after each payload, which may contain the escapes \n \r \t \0 \\ [default: \n]
     #[arg(long, value_name = "TEXT", value_parser = units::separator, allow_hyphen_values = true)]
     delimiter: Option<Bytes>,
+
+    #[command(flatten)]
+    protobuf: ProtobufArgs,
 
     #[command(flatten)]
     consistency: ConsistencyArg,
@@ -263,6 +267,7 @@ impl SubArgs {
             builder = builder.credit(count.clamp(1, 1_000_000), 16 << 20);
         }
         let mut reader = builder.open().await?;
+        let payloads = self.protobuf.payloads(&client, &self.stream).await?;
         self.check_start(&start, &reader)?;
         if !self.quiet {
             access::mention_rate_quota(&client, Traffic::Read).await;
@@ -276,7 +281,7 @@ impl SubArgs {
         let started = Instant::now();
         let mut done = ReadStats::default();
         let result = tokio::select! {
-            result = self.print(&mut reader, &mut done) => result,
+            result = self.print(&mut reader, &payloads, &mut done) => result,
             _ = tokio::signal::ctrl_c() => Ok(()),
         };
         if !self.quiet {
@@ -331,7 +336,7 @@ impl SubArgs {
         Ok(())
     }
 
-    async fn print(&self, reader: &mut Reader, done: &mut ReadStats) -> Result<(), Failure> {
+    async fn print(&self, reader: &mut Reader, payloads: &Payloads, done: &mut ReadStats) -> Result<(), Failure> {
         let mut out = BufWriter::with_capacity(1 << 18, io::stdout());
         if self.count == Some(0) {
             return Ok(());
@@ -340,7 +345,7 @@ impl SubArgs {
             match event {
                 ReadEvent::Batch(batch) => {
                     for (sequence, record) in &batch {
-                        self.message(&mut out, &batch, sequence, &record)?;
+                        self.message(&mut out, payloads, &batch, sequence, &record)?;
                         done.messages += 1;
                         done.bytes += record.payload.len() as u64;
                         if Some(done.messages) == self.count {
@@ -372,6 +377,7 @@ impl SubArgs {
     fn message(
         &self,
         out: &mut impl io::Write,
+        payloads: &Payloads,
         batch: &MessageBatch,
         sequence: u64,
         record: &RecordView<'_>,
@@ -382,7 +388,7 @@ impl SubArgs {
         }
         if self.jsonl {
             let message = batch.to_owned_message(sequence, record);
-            serde_json::to_writer(&mut *out, &message_json(&message))?;
+            serde_json::to_writer(&mut *out, &payloads.json(&message))?;
             return out.write_all(b"\n");
         }
         write!(
@@ -393,7 +399,7 @@ impl SubArgs {
             record.subject
         )?;
         out.write_all(annotations::prefix(record.headers.into_iter(), batch.append_time_us).as_bytes())?;
-        out.write_all(printable(record.payload, usize::MAX).as_bytes())?;
+        out.write_all(payloads.line(record.payload, usize::MAX).as_bytes())?;
         out.write_all(b"\n")
     }
 }

@@ -15,6 +15,9 @@ pub mod kv;
 pub mod message;
 #[doc(hidden)]
 pub mod model;
+#[cfg(feature = "unstable-payloads")]
+#[doc(hidden)]
+pub mod payloads;
 #[cfg(feature = "unstable-kafka")]
 #[doc(hidden)]
 pub mod records;

@@ -23,6 +23,7 @@ use super::units::{self, show_count, show_time_us};
 use crate::client::model::limits::ACK_PENDING_DEFAULT;
 use crate::client::proto::{AckPolicy, Consumer, ConsumerSharing, ConsumerSpec};
 use crate::client::{Client, StoredMessage};
+use crate::payloads::Payloads;
 use pipe::Pipe;
 use source::{Outcome, Received, Source};
 
@@ -443,7 +444,7 @@ impl ConsumeArgs {
                 String::new()
             };
             let (shard, sequence, time) = (message.shard, message.sequence, show_time_us(message.append_time_us));
-            let payload = annotations::prefix_of(message) + &printable(&message.payload, usize::MAX);
+            let payload = annotations::prefix_of(message) + &Payloads::default().line(&message.payload, usize::MAX);
             write!(out, "{shard}:{sequence} {time} {}{again} {payload}", message.subject)?;
         }
         out.write_all(b"\n")

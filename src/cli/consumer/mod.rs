@@ -16,7 +16,7 @@ use super::confirm::confirm;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::flag_names;
-use super::output::{self, Format, FormatArg, message_json};
+use super::output::{self, Format, FormatArg};
 use super::scheduled::Scheduled;
 use super::stream::messages::explain_unmatched_filters;
 use super::suggest;
@@ -24,6 +24,7 @@ use super::units::{self, Begin, Position, show_count};
 use crate::client::model::micros;
 use crate::client::proto::{ConsumerSpec, MessagePosition, RetentionPolicy};
 use crate::client::{Client, StoredMessage};
+use crate::payloads::{Payloads, ProtobufArgs};
 
 /// Create, inspect, edit and remove consumers
 #[derive(Debug, Args)]
@@ -137,6 +138,8 @@ enum DlqCommand {
         /// Print each dead letter as a line of JSON
         #[arg(long, alias = "json")]
         jsonl: bool,
+        #[command(flatten)]
+        protobuf: ProtobufArgs,
     },
     /// Redeliver dead letters, with their delivery count reset
     Replay {
@@ -193,7 +196,12 @@ fn all_found(named: u64, settled: u64) -> Result<(), Failure> {
     Err(Failure::new(Exit::NotFound, what).hint("`mainstem consumer dlq ls` lists them"))
 }
 
-async fn print_dead_letters(client: &Client, which: &ConsumerRef, jsonl: bool) -> Result<(), Failure> {
+async fn print_dead_letters(
+    client: &Client,
+    which: &ConsumerRef,
+    payloads: &Payloads,
+    jsonl: bool,
+) -> Result<(), Failure> {
     let mut after = None;
     let spec = match client.get_consumer(&which.stream, &which.name).await {
         Err(error) if error.is_unavailable() => return Err(error.into()),
@@ -205,13 +213,13 @@ async fn print_dead_letters(client: &Client, which: &ConsumerRef, jsonl: bool) -
         for letter in page.letters {
             let message = StoredMessage::from(letter.message.unwrap_or_default());
             if jsonl {
-                let mut line = message_json(&message);
+                let mut line = payloads.json(&message);
                 line["attempt"] = letter.attempt.into();
                 line["reason"] = Some(letter.reason).filter(|reason| !reason.is_empty()).into();
                 output::feed_line(line)?;
                 continue;
             }
-            let payload = output::printable(&message.payload, 200);
+            let payload = payloads.line(&message.payload, 200);
             let at = format!("{}:{}", message.shard, message.sequence);
             let label = if (1..=letter.attempt).contains(&max_deliver) {
                 "last error"
@@ -415,7 +423,10 @@ impl ConsumerArgs {
                 let at = positions(&client, &which.stream, &[message]).await?[0];
                 pending::skip(&client, &which.stream, &which.name, at).await
             }
-            ConsumerCommand::Dlq(DlqCommand::Ls { which, jsonl }) => print_dead_letters(&client, &which, jsonl).await,
+            ConsumerCommand::Dlq(DlqCommand::Ls { which, jsonl, protobuf }) => {
+                let payloads = protobuf.payloads(&client, &which.stream).await?;
+                print_dead_letters(&client, &which, &payloads, jsonl).await
+            }
             ConsumerCommand::Dlq(DlqCommand::Replay { which, letters }) => {
                 let named = letters.len() as u64;
                 let letters = positions(&client, &which.stream, &letters).await?;

@@ -61,6 +61,8 @@ struct Line<'a> {
     _attempt: IgnoredAny,
     #[serde(rename = "reason")]
     _reason: IgnoredAny,
+    #[serde(rename = "protobuf")]
+    _protobuf: IgnoredAny,
 }
 
 /// Deserializes a raw value, and keeps an explicit `null` as a payload instead of treating it as absent.

@@ -12,7 +12,8 @@ use crate::client::proto::get_request::By;
 use crate::client::proto::{Freshness, GetBySequence, GetFirstAtTime, GetLastBySubject, GetNextBySubject, Truncated};
 use crate::client::{Client, ClientError, Start, StoredMessage};
 use crate::failure::{Exit, Failure};
-use crate::output::{self, Format, FormatArg, message_json, printable};
+use crate::output::{self, Format, FormatArg};
+use crate::payloads::{Payloads, ProtobufArgs};
 use crate::subscribe::{ConsistencyArg, FreshnessJson, describe, freshness_json, freshness_note, truncation_note};
 use crate::units::{self, Begin, Moment, Position, Subjects, show_count, show_cursor, show_size, show_time_us};
 
@@ -34,6 +35,8 @@ pub(super) struct ViewArgs {
     /// Show only messages whose subject matches; comma-separated or repeated (`\,` is a literal comma)
     #[arg(long, value_name = "FILTER", value_parser = units::subjects)]
     filter: Vec<Subjects>,
+    #[command(flatten)]
+    protobuf: ProtobufArgs,
     #[command(flatten)]
     consistency: ConsistencyArg,
     #[command(flatten)]
@@ -98,6 +101,7 @@ struct PageJson {
 impl ViewArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
         let client = client.clone().with_consistency(self.consistency.get());
+        let payloads = self.protobuf.payloads(&client, &self.name).await?;
         let filters = self.filter.concat();
         let (start, page) = match self.from {
             Some(from) => {
@@ -125,7 +129,7 @@ impl ViewArgs {
         };
         if self.format.format == Format::Json {
             return output::json(&PageJson {
-                messages: page.messages.iter().map(message_json).collect(),
+                messages: page.messages.iter().map(|message| payloads.json(message)).collect(),
                 caught_up: page.next.is_none(),
                 cursor: next,
                 freshness: page.freshness.iter().map(freshness_json).collect(),
@@ -143,7 +147,7 @@ impl ViewArgs {
             };
             output::status(why.unwrap_or_else(|| "no messages found".to_owned()));
         } else {
-            output::line(table(&page.messages))?;
+            output::line(table(&page.messages, &payloads))?;
         }
         if let Some(next) = next {
             output::status(format!("next page: --from {next}"));
@@ -152,7 +156,7 @@ impl ViewArgs {
     }
 }
 
-fn table(messages: &[StoredMessage]) -> output::Table {
+fn table(messages: &[StoredMessage], payloads: &Payloads) -> output::Table {
     let mut table = output::table(&[">shard", ">sequence", "time", "subject", ">?size", "payload"]);
     for m in messages {
         table.add_row([
@@ -161,7 +165,7 @@ fn table(messages: &[StoredMessage]) -> output::Table {
             show_time_us(m.append_time_us),
             m.subject.clone(),
             show_size(m.payload.len() as u64),
-            annotations::prefix_of(m) + &printable(&m.payload, 60),
+            annotations::prefix_of(m) + &payloads.line(&m.payload, 60),
         ]);
     }
     table
@@ -229,6 +233,8 @@ pub(super) struct GetArgs {
     #[arg(long, value_name = "INDEX")]
     shard: Option<u32>,
     #[command(flatten)]
+    protobuf: ProtobufArgs,
+    #[command(flatten)]
     consistency: ConsistencyArg,
     #[command(flatten)]
     format: FormatArg,
@@ -242,15 +248,16 @@ impl GetArgs {
         for position in &mut self.sequence {
             position.shard = position.shard_or(self.shard)?;
         }
+        let payloads = self.protobuf.payloads(&client, &self.name).await?;
         if self.sequence.len() + self.last_by_subject.len() > 1 {
-            return self.print_several(&client).await;
+            return self.print_several(&client, &payloads).await;
         }
         let (message, freshness) = self.get(&client).await?;
         if let Some(fresh) = &freshness {
             output::status(freshness_note(fresh));
         }
         if self.format.format == Format::Json {
-            let json = message_json(&message);
+            let json = payloads.json(&message);
             // On one line, the document is also valid input for `pub --jsonl`.
             return if io::stdout().is_terminal() {
                 output::json(&json)
@@ -259,7 +266,7 @@ impl GetArgs {
             };
         }
         output::status(describe(&message).trim_end());
-        output::payload(&message.payload)
+        payloads.write(&message.payload)
     }
 
     /// Selects the message at `position` or, with `--next-by-subject`, the first match at or after it.
@@ -276,14 +283,14 @@ impl GetArgs {
     }
 
     /// Prints the messages that exist, and fails if any is missing.
-    async fn print_several(&self, client: &Client) -> Result<(), Failure> {
+    async fn print_several(&self, client: &Client, payloads: &Payloads) -> Result<(), Failure> {
         let lasts = self.last_by_subject.iter().cloned();
         let lasts = lasts.map(|subject| By::LastBySubject(GetLastBySubject { subject }));
         let wanted = self.sequence.iter().map(|position| self.by(*position)).chain(lasts);
         let mut missing = None;
         for found in client.get_many(&self.name, wanted.collect()).await? {
             match found {
-                Ok(message) => output::line(message_json(&message))?,
+                Ok(message) => output::line(payloads.json(&message))?,
                 Err(error) => missing.replace(error).into_iter().for_each(output::status),
             }
         }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use axum::response::IntoResponse as _;
 use futures_util::TryStreamExt as _;
+use mainstem_protocol::payloads::DescriptorSet;
 use tokio_util::sync::CancellationToken;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
@@ -71,7 +72,11 @@ pub struct ClientListener {
 
 impl ClientListener {
     /// Binds the listener.
-    pub async fn bind(config: &Config, certificates: Option<&Arc<Certificates>>) -> Result<Self, BindError> {
+    pub async fn bind(
+        config: &Config,
+        certificates: Option<&Arc<Certificates>>,
+        descriptor_set: Option<DescriptorSet>,
+    ) -> Result<Self, BindError> {
         let server = tune(Server::builder(), &config.limits);
         let address = config.listen.client;
         let connections_max = usize::try_from(config.limits.connections_max).unwrap_or(usize::MAX);
@@ -89,7 +94,7 @@ impl ClientListener {
             listener: Arc::new(listener),
             web: api::Settings {
                 enabled: config.http.enabled,
-                console: console_settings(config, tls.is_some()),
+                console: console_settings(config, tls.is_some(), descriptor_set),
                 origins: config.http.origins.clone().map(|origins| origins.0).unwrap_or_default(),
                 memory_bytes: config.http.memory.as_usize(),
                 connections_max,
@@ -195,8 +200,9 @@ pub(super) fn own_hosts(config: &Config) -> Vec<String> {
     advertised.map(str::to_owned).chain(configured.cloned()).collect()
 }
 
-fn console_settings(config: &Config, has_tls: bool) -> console::Settings {
+fn console_settings(config: &Config, has_tls: bool, descriptor_set: Option<DescriptorSet>) -> console::Settings {
     console::Settings {
+        descriptor_set,
         enabled: config.console.enabled,
         hosts: own_hosts(config),
         has_tls,

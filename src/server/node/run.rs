@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use mainstem_protocol::payloads::DescriptorSet;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
@@ -86,6 +87,8 @@ enum PrepareError {
     Tls(#[from] TlsError),
     #[error(transparent)]
     Bind(#[from] BindError),
+    #[error("console.descriptor_set: {0}")]
+    DescriptorSet(String),
     #[error(transparent)]
     LocalAddress(std::io::Error),
     #[error(transparent)]
@@ -156,7 +159,9 @@ impl Node {
             recorder.clone(),
         );
         let certificates = Certificates::load(&config.tls)?;
-        let client = ClientListener::bind(&config, certificates.as_ref()).await?;
+        let descriptor_set = config.console.descriptor_set.as_deref().map(DescriptorSet::read);
+        let descriptor_set = descriptor_set.transpose().map_err(PrepareError::DescriptorSet)?;
+        let client = ClientListener::bind(&config, certificates.as_ref(), descriptor_set).await?;
 
         let address = config.listen.monitor;
         let monitor_error = BindError::of("monitor", "--monitor-listen", address);

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import urllib.error
 import urllib.request
 
 import pytest
@@ -47,3 +48,33 @@ def test_a_stuck_message_is_found_retried_and_skipped(server, client, stream):  
         run("skip", "w", "0:1")
         assert consumer.next(30).payload == b"blocked"
     assert "poison" in run("dlq ls", "w")
+
+
+def test_the_console_marks_retries_and_skips_a_stuck_message(server, client, stream):  # noqa: F811
+    site, page = f"http://{server.address}", f"/streams/default/{stream}/consumers/w"
+
+    def request(path, form=None):
+        with urllib.request.urlopen(urllib.request.Request(site + path, form, {"Origin": site})) as response:
+            return response.read().decode()
+
+    client.create_stream(stream)
+    client.create_consumer(stream, "w", sharing="keyed")
+    for payload in ("poison", "blocked"):
+        client.publish(stream, payload)
+    with client.consumer(stream, "w") as consumer:
+        for attempt in (1, 2, 3):
+            message = consumer.next(30)
+            assert (message.payload, message.attempt) == (b"poison", attempt)
+            message.nak(3600)
+            until(lambda: not client.consumer_info(stream, "w").proto.shards[0].oldest_pending[0].is_held)
+            if attempt < 3:
+                assert "will be redelivered" in request(f"{page}/retry", b"shard=0&sequence=1")
+        until(lambda: f'<a href="{page}">w</a> is stuck' in request("/"))
+        assert "Degraded" in request("/")
+        assert f'href="/streams/default/{stream}/messages/0/1"' in request(page)
+        with pytest.raises(urllib.error.HTTPError, match="404"):
+            request(f"{page}/skip", b"shard=0&sequence=9")
+
+        assert "skipped in the console" in request(f"{page}/skip", b"shard=0&sequence=1")
+        assert consumer.next(30).payload == b"blocked"
+    until(lambda: "is stuck" not in request("/"))

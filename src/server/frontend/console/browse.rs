@@ -212,11 +212,12 @@ impl Search<'_> {
             let growth = headroom(batch, page.messages.len()).min(headroom(READ_BYTES_MAX, bytes));
             scan.window = scan.window.saturating_mul(growth.clamp(1, WINDOW_GROWTH) as u64);
         }
+        let payload_type = self.call.payload_type(&self.stream.view.spec);
         let mut matches = page.messages.iter().filter(|message| self.matches(message));
         scan.unlisted = matches
             .by_ref()
             .take(kept)
-            .map(|message| Preview::new(message, PREVIEW_BYTES))
+            .map(|message| Preview::new(message, PREVIEW_BYTES, payload_type.as_ref()))
             .collect();
         scan.unlisted.reverse();
         if let Some(surplus) = matches.next() {

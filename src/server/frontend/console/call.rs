@@ -4,12 +4,14 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use axum::response::{IntoResponse as _, Redirect, Response};
+use mainstem_protocol::payloads::{MessageType, TYPE_KEY};
 
 use super::guard::Channel;
 use super::session::SessionCookie;
 use super::view::layout::Page;
 use super::{Console, bad_request};
 use crate::service::{NodeLabel, Overview, RequestContext, Service, ServiceError};
+use crate::wire::v1;
 
 pub(super) type Outcome = Result<Reply, ServiceError>;
 
@@ -48,6 +50,12 @@ impl Call {
 
     pub async fn overview(&self) -> Result<Overview, ServiceError> {
         self.service().overview.get(&self.context).await
+    }
+
+    /// Returns the type of a stream's payloads, if the stream names one that the node's descriptor set has.
+    pub fn payload_type(&self, stream: &v1::StreamSpec) -> Option<MessageType> {
+        let set = self.console.settings.descriptor_set.as_ref()?;
+        set.message_type(stream.metadata.get(TYPE_KEY)?).ok()
     }
 
     pub fn has_form(&self) -> bool {

@@ -20,6 +20,7 @@ use axum::extract::{RawPathParams, Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
+use mainstem_protocol::payloads::DescriptorSet;
 use tokio::sync::Semaphore;
 
 pub use self::guard::{ConnectionInfo, is_from_browser};
@@ -69,6 +70,8 @@ pub struct Settings {
     pub insecure: bool,
     /// Other machines can reach the listener.
     pub is_exposed: bool,
+    /// Gives the fields of protobuf payloads their names.
+    pub descriptor_set: Option<DescriptorSet>,
 }
 
 struct Console {

@@ -97,6 +97,7 @@ pub struct ListenSection {
 pub struct ConsoleSection {
     pub enabled: bool,
     pub hosts: Option<HostNames>,
+    pub descriptor_set: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -251,6 +252,7 @@ impl Default for Config {
             console: ConsoleSection {
                 enabled: true,
                 hosts: None,
+                descriptor_set: None,
             },
             http: HttpSection {
                 enabled: true,

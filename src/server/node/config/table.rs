@@ -251,6 +251,9 @@ settings! {
     console.hosts: Option<HostNames>, "console-hosts", "MAINSTEM_CONSOLE_HOSTS", None,
         "Additional host names that clients may use for the console, the HTTP API and the monitoring ports, such as the \
          name of a load balancer. Loopback and advertised addresses are always accepted.";
+    console.descriptor_set: Option<PathBuf>, "descriptor-set", "MAINSTEM_DESCRIPTOR_SET", None,
+        "File from `protoc --include_imports --descriptor_set_out`. With it, the console shows protobuf fields by name in \
+         streams whose metadata has `protobuf-type`.";
 
     http.enabled: bool, "http", "MAINSTEM_HTTP", None,
         "Serve the HTTP API on the client port.";

@@ -144,7 +144,7 @@ async fn values(call: &Call, selected: &Selected, prefix: &str) -> Result<(Vec<P
             if let Some(v1::get_result::Result::Message(stored)) = result.result
                 && !is_delete_marker(&stored)
             {
-                values.push(Preview::new(&stored, PREVIEW_BYTES));
+                values.push(Preview::new(&stored, PREVIEW_BYTES, call.payload_type(spec).as_ref()));
             }
         }
     }

@@ -10,7 +10,7 @@ use super::super::view::message::{self, PREVIEW_BYTES, Preview};
 use super::super::view::ui::{self, Icon, property};
 use super::super::view::{Tone, format};
 use super::stream::Selected;
-use super::{consumers, messages, settings};
+use super::{consumers, failing, messages, settings};
 use crate::base::RetryClass;
 use crate::service::{Availability, ConsumerOverview, ServiceError};
 use crate::wire::options::{CONSUMER, Section};
@@ -76,7 +76,7 @@ pub async fn show(call: &Call) -> Outcome {
             }
         }
         @if let Some(consumer) = consumer { (progress(&selected, consumer)) }
-        @if let Some(consumer) = consumer { (oldest_pending(&selected, consumer)) }
+        @if let Some(consumer) = consumer { (failing::card(call, &selected, consumer)) }
         (ui::fixed("letters", letters))
         @if let Some(consumer) = consumer { (shards(call, consumer)?) }
         (ui::fixed("settings", settings))
@@ -111,34 +111,6 @@ fn progress(selected: &Selected, consumer: &ConsumerOverview) -> Html {
                 html! {},
                 chart::chart(timeline, Unit::Messages, &[("Messages", &consumer.backlog_history)]),
             ))
-        }
-    }
-}
-
-/// Lists the oldest pending message of each shard, if it has failed.
-fn oldest_pending(selected: &Selected, consumer: &ConsumerOverview) -> Html {
-    let shards = consumer.shards.iter();
-    let oldest = shards.filter_map(|(index, shard)| Some((index, shard.oldest_pending.as_ref()?)));
-    let failed = oldest.filter(|(_, message)| message.attempts > u32::from(message.is_held));
-    let failed = Vec::from_iter(failed.take(LETTERS_SHOWN as usize));
-    let head = html! {
-        th { "Message" } th.number { "Pending for" } th.number { "Attempts" } th.wide { "State" } th { "Last error" }
-    };
-    let rows = html! {
-        @for (index, message) in &failed {
-            @let seconds = selected.overview.time_us().saturating_sub(message.since_us) / 1_000_000;
-            tr data-key=(index) {
-                td { strong { (index) ":" (message.sequence) } }
-                td.number { (humantime::format_duration(std::time::Duration::from_secs(seconds))) }
-                td.number { (message.attempts) }
-                td.wide { @if message.is_held { "held by a client" } @else { "waiting for redelivery" } }
-                td.fill { @if selected.allows(Action::Consume) { (message.last_error) } }
-            }
-        }
-    };
-    html! {
-        div #pending {
-            @if !failed.is_empty() { (ui::card("failing", "Oldest failing messages", html! {}, ui::table(head, rows))) }
         }
     }
 }
@@ -204,7 +176,7 @@ async fn dead_letters(call: &Call, selected: &Selected) -> Result<Html, ServiceE
             }
         }
     };
-    let rows = html! { @for letter in &page.letters { (letter_row(selected, letter, &action)) } };
+    let rows = html! { @for letter in &page.letters { (letter_row(call, selected, letter, &action)) } };
     let next = page.next.map(|next| {
         let (shard, sequence) = (next.shard.to_string(), next.sequence.to_string());
         url(&call.path, [("shard", shard.as_str()), ("after", sequence.as_str())]) + "#dead-letters"
@@ -219,11 +191,11 @@ async fn dead_letters(call: &Call, selected: &Selected) -> Result<Html, ServiceE
     card(replay_all, body)
 }
 
-fn letter_row(selected: &Selected, letter: &v1::Delivery, action: &str) -> Html {
+fn letter_row(call: &Call, selected: &Selected, letter: &v1::Delivery, action: &str) -> Html {
     let Some(message) = letter
         .message
         .as_ref()
-        .map(|stored| Preview::new(stored, PREVIEW_BYTES))
+        .map(|stored| Preview::new(stored, PREVIEW_BYTES, call.payload_type(selected.spec()).as_ref()))
     else {
         return html! {};
     };

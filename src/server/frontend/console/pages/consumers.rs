@@ -151,7 +151,7 @@ pub fn short_table(overview: &Overview, consumers: &[Listed<'_>]) -> Html {
     ui::table(head, rows)
 }
 
-fn url(stream: &StreamOverview, consumer: &ConsumerOverview) -> String {
+pub fn url(stream: &StreamOverview, consumer: &ConsumerOverview) -> String {
     format!("{}/consumers/{}", streams::url(stream), consumer.name)
 }
 
@@ -184,14 +184,22 @@ pub fn total_backlog<'a>(consumers: impl IntoIterator<Item = &'a ConsumerOvervie
     format!("{sign}{}", format::count(total))
 }
 
-pub fn state(consumer: &ConsumerOverview, now_us: u64) -> Html {
+fn is_paused(consumer: &ConsumerOverview, now_us: u64) -> bool {
+    consumer.paused_until_us.is_some_and(|until| until > now_us)
+}
+
+pub fn is_stuck(consumer: &ConsumerOverview, now_us: u64) -> bool {
     let mut oldest = consumer
         .shards
         .values()
         .filter_map(|shard| shard.oldest_pending.as_ref());
-    if consumer.paused_until_us.is_some_and(|until| until > now_us) {
+    !is_paused(consumer, now_us) && oldest.any(|message| message.is_stuck(now_us))
+}
+
+pub fn state(consumer: &ConsumerOverview, now_us: u64) -> Html {
+    if is_paused(consumer, now_us) {
         ui::status(Tone::Warn, "Paused")
-    } else if oldest.any(|message| message.is_stuck(now_us)) {
+    } else if is_stuck(consumer, now_us) {
         ui::status(Tone::Warn, "Stuck")
     } else if consumer.sessions > 0 {
         ui::status(Tone::Good, format::plural(consumer.sessions.into(), "session"))

@@ -153,7 +153,8 @@ async fn get(call: &Call, selected: &Selected) -> Result<(v1::StoredMessage, Byt
 
 pub async fn show(call: &Call) -> Outcome {
     let selected = Selected::of(call).await?;
-    let message = Preview::new(&get(call, &selected).await?.0, FULL_VIEW_BYTES);
+    let payload_type = call.payload_type(selected.spec());
+    let message = Preview::new(&get(call, &selected).await?.0, FULL_VIEW_BYTES, payload_type.as_ref());
     let url = message.url(&selected.url);
     let may_delete = selected.may_write(v1::Action::Manage) && !selected.spec().deny_delete;
     let body = html! {

@@ -6,6 +6,7 @@ pub mod clients;
 pub mod consumer;
 pub mod consumers;
 pub mod edit;
+pub mod failing;
 pub mod messages;
 pub mod nodes;
 pub mod overview;

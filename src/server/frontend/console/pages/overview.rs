@@ -7,6 +7,7 @@ use super::super::view::chart::{self, Unit};
 use super::super::view::layout::{Page, Section};
 use super::super::view::ui::{self, Icon};
 use super::super::view::{Tone, format};
+use super::consumers::Listed;
 use super::{consumers, nodes, streams};
 use crate::service::{Availability, ClusterOverview, Overview, Permission, Series, StreamOverview};
 use crate::wire::v1::{self, ProblemKind};
@@ -31,6 +32,8 @@ pub async fn show(call: &Call) -> Outcome {
     let backlog = consumers::total_backlog(consumers.iter().map(|(_, consumer)| *consumer));
     let dead_letters: u64 = consumers.iter().map(|(_, consumer)| consumer.dead_letters).sum();
     let consumer_count = consumers.len() as u64;
+    let mut stuck = consumers.clone();
+    stuck.retain(|(_, consumer)| consumers::is_stuck(consumer, overview.time_us()));
     consumers
         .sort_by_key(|(_, consumer)| std::cmp::Reverse(consumer.backlog_history.recent_sum(RANKING_SAMPLES) as u64));
     consumers.truncate(STREAMS_SHOWN);
@@ -42,7 +45,7 @@ pub async fn show(call: &Call) -> Outcome {
     let body = html! {
         h1 #title { "Overview" }
         (access_warning(call))
-        (health(cluster, &streams))
+        (health(cluster, &streams, &stuck))
         dl.stats #totals {
             (ui::stat(
                 "Streams",
@@ -117,7 +120,7 @@ fn tone_of(problem: &v1::Problem) -> Tone {
 }
 
 /// Summarises the cluster's health, or only that of the visible streams if the caller may not observe the cluster.
-fn health(cluster: Option<&ClusterOverview>, streams: &[&StreamOverview]) -> Html {
+fn health(cluster: Option<&ClusterOverview>, streams: &[&StreamOverview], stuck: &[Listed<'_>]) -> Html {
     let shards = |availability: Availability| {
         let all = streams.iter().flat_map(|stream| &stream.shards);
         all.filter(|shard| shard.availability == availability).count() as u64
@@ -126,7 +129,7 @@ fn health(cluster: Option<&ClusterOverview>, streams: &[&StreamOverview]) -> Htm
     let problems = cluster.map_or(&[][..], |cluster| &cluster.problems);
     let (tone, title) = if unavailable > 0 || problems.iter().any(|problem| tone_of(problem) == Tone::Bad) {
         (Tone::Bad, "Unhealthy")
-    } else if under_replicated > 0 || !problems.is_empty() {
+    } else if under_replicated > 0 || !problems.is_empty() || !stuck.is_empty() {
         (Tone::Warn, "Degraded")
     } else {
         (Tone::Good, "Healthy")
@@ -149,6 +152,9 @@ fn health(cluster: Option<&ClusterOverview>, streams: &[&StreamOverview]) -> Htm
             facts.push(format!("{} {state}", format::plural(count, "shard")));
         }
     }
+    if !stuck.is_empty() {
+        facts.push(format!("{} stuck", format::plural(stuck.len() as u64, "consumer")));
+    }
     if tone == Tone::Good && !streams.is_empty() && shards(Availability::Starting) == 0 {
         facts.push("every shard has a leader and all its replicas".to_owned());
     }
@@ -156,6 +162,25 @@ fn health(cluster: Option<&ClusterOverview>, streams: &[&StreamOverview]) -> Htm
         section #health class={ "card health " (tone.class()) } {
             header { (Icon::of(tone)) h2 { (title) } p { (facts.join(" · ")) } }
             @if !problems.is_empty() { (problem_list(problems)) }
+            @if !stuck.is_empty() { (stuck_list(stuck)) }
+        }
+    }
+}
+
+fn stuck_list(stuck: &[Listed<'_>]) -> Html {
+    html! {
+        ul.problems #stuck {
+            li {
+                @for (stream, consumer) in stuck.iter().take(STREAMS_SHOWN) {
+                    (ui::status(Tone::Warn, html! {
+                        span {
+                            a href=(consumers::url(stream, consumer)) { (consumer.name) } " is stuck on a message of "
+                            (streams::qualified(stream, &stream.view.spec.name))
+                        }
+                    }))
+                }
+                p { strong { "Next step:" } " open the consumer to see the error, and to retry or skip the message." }
+            }
         }
     }
 }

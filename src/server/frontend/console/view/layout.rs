@@ -133,6 +133,8 @@ fn change_notice(call: &Call) -> Html {
         "existed" => "Nothing was created, because it already exists with these settings.",
         "saved" => "Your changes were saved.",
         "reset" => "The consumer was reset.",
+        "retried" => "The message will be redelivered, unless it has no attempts left.",
+        "skipped" => "The message is a dead letter, unless a worker has just acknowledged it.",
         "purged" => "The messages were purged.",
         "deleted" => "Deleted.",
         "disconnected" => "The client was disconnected.",

@@ -1,5 +1,6 @@
 //! Displays messages.
 
+use mainstem_protocol::payloads::{self, MessageType};
 use maud::{Html, html};
 
 use super::payload::Payload;
@@ -8,6 +9,8 @@ use crate::wire::v1;
 
 /// Number of payload bytes that a list shows for each message.
 pub const PREVIEW_BYTES: usize = 4 << 10;
+/// A decoded payload may exceed the limit on payloads by this factor.
+const DECODED_GROWTH_MAX: usize = 4;
 
 /// The part of a message that a page shows. It does not keep the message's buffers alive.
 pub struct Preview {
@@ -23,11 +26,13 @@ pub struct Preview {
     /// The start of the payload.
     payload: Vec<u8>,
     pub payload_bytes: usize,
+    /// The payload as JSON, if it is a complete protobuf message.
+    decoded: Option<String>,
 }
 
 impl Preview {
     /// Keeps at most `limit` bytes of the payload, and as many bytes of headers.
-    pub fn new(stored: &v1::StoredMessage, limit: usize) -> Self {
+    pub fn new(stored: &v1::StoredMessage, limit: usize, payload_type: Option<&MessageType>) -> Self {
         let message = stored.message.clone().unwrap_or_default();
         let mut header_bytes = 0;
         let headers = message.headers.iter().take_while(|header| {
@@ -37,7 +42,11 @@ impl Preview {
         let headers: Vec<_> = headers
             .map(|header| (header.name.clone(), escaped(&header.value)))
             .collect();
+        let decoded = (message.payload.len() <= limit).then(|| payloads::to_json(&message.payload, payload_type));
         Self {
+            decoded: decoded
+                .flatten()
+                .filter(|json| json.len() <= DECODED_GROWTH_MAX * limit),
             shard: stored.shard,
             sequence: stored.sequence,
             append_time_us: stored.append_time_us,
@@ -57,7 +66,10 @@ impl Preview {
     }
 
     pub fn payload(&self) -> Payload<'_> {
-        Payload::new(&self.payload, self.is_complete())
+        match &self.decoded {
+            Some(json) => Payload::Protobuf(json),
+            None => Payload::new(&self.payload, self.is_complete()),
+        }
     }
 
     /// Returns the shard and the sequence, such as "0:17".

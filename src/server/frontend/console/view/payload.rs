@@ -15,6 +15,8 @@ const SUMMARY_CHARS: usize = 160;
 pub enum Payload<'a> {
     Empty,
     Json(&'a str),
+    /// A protobuf message, as JSON.
+    Protobuf(&'a str),
     Text(&'a str),
     Binary(&'a [u8]),
 }
@@ -44,6 +46,7 @@ impl<'a> Payload<'a> {
         match self {
             Self::Empty => "empty",
             Self::Json(_) => "JSON",
+            Self::Protobuf(_) => "protobuf",
             Self::Text(_) => "text",
             Self::Binary(_) => "binary",
         }
@@ -53,7 +56,7 @@ impl<'a> Payload<'a> {
     pub fn summary(&self) -> String {
         match self {
             Self::Empty => "(empty)".to_owned(),
-            Self::Json(text) | Self::Text(text) => text.chars().take(SUMMARY_CHARS).collect(),
+            Self::Json(text) | Self::Protobuf(text) | Self::Text(text) => text.chars().take(SUMMARY_CHARS).collect(),
             Self::Binary(bytes) => hex(&bytes[..bytes.len().min(SUMMARY_CHARS / 3)]),
         }
     }
@@ -62,7 +65,7 @@ impl<'a> Payload<'a> {
         html! {
             @match self {
                 Self::Empty => p.muted { "The payload is empty." },
-                Self::Json(text) => pre.payload tabindex="0" { (pretty_json(text)) },
+                Self::Json(text) | Self::Protobuf(text) => pre.payload tabindex="0" { (pretty_json(text)) },
                 // HTML parsers drop a newline that directly follows `<pre>`.
                 Self::Text(text) => pre.payload tabindex="0" { "\n" (text) },
                 Self::Binary(bytes) => pre.payload.hex tabindex="0" { (hex_dump(bytes)) },

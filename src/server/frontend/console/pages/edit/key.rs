@@ -107,7 +107,7 @@ fn values_of(message: &v1::Message) -> Result<Fields, ServiceError> {
     let (encoding, payload) = match Payload::new(&message.payload, true) {
         Payload::Empty => ("text", String::new()),
         Payload::Json(text) | Payload::Text(text) if !text.contains('\r') => ("text", text.to_owned()),
-        Payload::Json(_) | Payload::Text(_) | Payload::Binary(_) => (
+        Payload::Json(_) | Payload::Protobuf(_) | Payload::Text(_) | Payload::Binary(_) => (
             "base64",
             base64::engine::general_purpose::STANDARD.encode(&message.payload),
         ),
