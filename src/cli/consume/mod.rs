@@ -15,7 +15,7 @@ use super::annotations;
 use super::connect::{Connect, Globals};
 use super::consumer::{Backlog, skipped_note};
 use super::failure::{Exit, Failure};
-use super::output::{self, message_json, printable};
+use super::output::{self, message_json};
 use super::scheduled::Scheduled;
 use super::signals::Signals;
 use super::suggest;
