@@ -179,6 +179,7 @@ async fn retry_class_distinguishes_down_peer_from_lost_call() {
     cluster.node(1).peers.serve_calls([PeerMethod::Publish], echo.clone());
     let proxy = Proxy::new(cluster.node(1).address.clone()).await;
     cluster.node(0).map.set_node(SECOND, proxy.address.clone());
+    cluster.node(0).map.set_names([(SECOND, "eu3".to_owned())]);
     let peers = cluster.node(0).peers.clone();
     let call = peers
         .begin_call(SECOND, PeerMethod::Publish, "x".into(), TIMEOUT)
@@ -203,6 +204,9 @@ async fn retry_class_distinguishes_down_peer_from_lost_call() {
         .await
         .unwrap_err();
     assert_eq!(nobody.retry, RetryClass::DidNotHappen, "{nobody}");
+    for (error, node) in [(lost, "node eu3 "), (down, "node eu3 "), (nobody, "node #9 ")] {
+        assert!(error.message.contains(node), "{error}");
+    }
     assert_eq!(echo.received.lock().len(), 1);
     cluster.shutdown().await;
 }

@@ -203,7 +203,7 @@ impl Router {
         let mut unreachable = Vec::from_iter(
             self.disconnected_voters(&record)
                 .into_iter()
-                .map(|node| self.name(node)),
+                .map(|node| self.view.node_name(node)),
         );
         unreachable.sort_unstable();
         Some(Reachability {
@@ -220,11 +220,6 @@ impl Router {
         let is_down = |node: &NodeId| links.iter().any(|link| link.node == *node && !link.up);
         let voters = voters_of(record).map(|voter| NodeId::new(voter.node_id));
         voters.filter(is_down).collect()
-    }
-
-    /// Returns the name of a node for use in error messages.
-    fn name(&self, node: NodeId) -> String {
-        self.view.node(node).map_or_else(|| node.to_string(), |node| node.name)
     }
 
     /// Describes why the group's leader could not confirm its leadership.
@@ -364,13 +359,13 @@ impl Router {
                             Target::Leader => "lead",
                             Target::AnyReplica => "hold",
                         };
-                        last = format!("node {} does not {what} {group}", self.name(node));
+                        last = format!("node {} does not {what} {group}", self.view.node_name(node));
                         self.learn_leader(group, node, &elsewhere);
                     }
                     Ok(Reply::Malformed) => {
                         last = format!(
                             "node {} sent a response that this version cannot decode",
-                            self.name(node)
+                            self.view.node_name(node)
                         )
                     }
                     Err(e) => {

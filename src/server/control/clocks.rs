@@ -161,8 +161,7 @@ impl LocalNode {
         waited: Duration,
     ) -> Option<String> {
         let difference = |node: &NodeId, reading: &PeerReading| {
-            let record = self.view.node(*node);
-            let name = record.map_or_else(|| node.to_string(), |record| record.name);
+            let name = self.view.node_name(*node);
             let own = self.clock.own_time().time_us;
             let now = reading.time_us + self.clock.monotonic_us().saturating_sub(reading.at_us);
             let by = rounded(now.abs_diff(own));

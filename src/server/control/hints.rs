@@ -51,7 +51,8 @@ impl HintsKeeper {
         }
     }
 
-    /// Passes the catalog's node addresses to the Raft transport and saves them for the next start, until cancelled.
+    /// Passes the catalog's node names and addresses to the Raft transport, and saves the addresses for the next start,
+    /// until cancelled.
     pub async fn run(self: Arc<Self>, view: Arc<View>, map: Arc<PeerMap>, token: CancellationToken) {
         let mut changes = view.watch();
         let mut published = None;
@@ -59,6 +60,8 @@ impl HintsKeeper {
         loop {
             changes.borrow_and_update();
             if view.cluster().is_some() {
+                let nodes = view.nodes().into_iter();
+                map.set_names(nodes.map(|node| (NodeId::new(node.node_id), node.name)));
                 let now = routes(&view);
                 if published.as_ref() != Some(&now) {
                     self.update_from_view(&view);

@@ -208,7 +208,10 @@ impl Catalog {
                     .call(node, PeerMethod::MetaPropose, proposal.encode_to_vec(), PROPOSE_TIMEOUT)
                     .await?;
                 let unreadable = || AdminError::Peer {
-                    message: format!("node {node} returned a response to a proposal that this version cannot decode"),
+                    message: format!(
+                        "node {} returned a response to a proposal that this version cannot decode",
+                        self.local.view.node_name(node)
+                    ),
                     retry: RetryClass::MayHaveHappened,
                 };
                 let answer = pb::MetaAnswer::decode(answer).map_err(|_| unreadable())?;

@@ -55,7 +55,7 @@ pub(super) enum MoveBlocker {
     #[error("the group no longer exists")]
     GroupDeleted,
     #[error("{node} has not confirmed that its replica of {group} is up to date")]
-    Unconfirmed { node: NodeId, group: GroupId },
+    Unconfirmed { node: String, group: GroupId },
     #[error("not every replica of {group} has returned its digest")]
     MissingDigest { group: GroupId },
     #[error("the replicas of {group} differ in {shard}")]
@@ -334,6 +334,7 @@ impl ShardMover {
                 if self.request_flush(node, order).await {
                     Ok(())
                 } else {
+                    let node = self.local.view.node_name(node);
                     Err(MoveBlocker::Unconfirmed { node, group: group.id })
                 }
             });

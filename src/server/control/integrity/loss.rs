@@ -9,7 +9,6 @@ use super::{Integrity, Op, batch_id};
 use crate::base::blocking::run_blocking;
 use crate::base::boxed;
 use crate::base::reason::{self, Reason};
-use crate::model::NodeId;
 use crate::raft::{Blocked, Group, ResolutionStep};
 use crate::storage::BatchId;
 use crate::wire::{internal as pb, v1};
@@ -24,9 +23,9 @@ pub enum LossError {
     #[error("there is no shard with the ID {0}")]
     NoShard(u64),
     #[error("nothing was deleted: node {0} is offline or has the alarm `damaged`; start, rebuild or remove it")]
-    Unresponsive(NodeId),
+    Unresponsive(String),
     #[error("nothing was deleted: the batch is not damaged on node {0}")]
-    NotLost(NodeId),
+    NotLost(String),
     #[error(
         "nothing was deleted: the replicas wait for a snapshot, at different entries or for another batch; try again"
     )]
@@ -79,7 +78,8 @@ impl Integrity {
         let nodes = self.nodes_of(batch.shard);
         let mut replies = Vec::new();
         for (node, reply) in join_all(nodes.into_iter().map(|node| self.fetch(node, batch, u64::MAX))).await {
-            replies.push((node, reply.map_err(|_| LossError::Unresponsive(node))?));
+            let reply = reply.map_err(|_| LossError::Unresponsive(self.local.view.node_name(node)))?;
+            replies.push((node, reply));
         }
         if replies.is_empty() {
             return Err(LossError::NoShard(batch.shard.get()));
@@ -104,7 +104,7 @@ impl Integrity {
         let is_blocked = order.blocked_index > 0;
         for (node, reply) in &replies {
             if reply.damaged.is_none() {
-                return Err(LossError::NotLost(*node));
+                return Err(LossError::NotLost(self.local.view.node_name(*node)));
             }
             if reply.blocked_index != order.blocked_index || reply.blocked_on_batch != is_blocked {
                 return Err(LossError::Unsettled);

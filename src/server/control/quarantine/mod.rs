@@ -43,13 +43,13 @@ const LISTED_MAX: usize = 10_000;
 #[derive(Debug, thiserror::Error)]
 pub enum QuarantineError {
     #[error("node {node} has no quarantined shard {shard}; `mainstem quarantine ls` lists the shards")]
-    NotFound { node: NodeId, shard: u64 },
+    NotFound { node: String, shard: u64 },
     #[error("node {0} is not a member of the cluster")]
-    UnknownNode(NodeId),
+    UnknownNode(String),
     #[error("node {0} did not respond")]
-    Unresponsive(NodeId),
+    Unresponsive(String),
     #[error("node {node} cannot read its quarantined shards: {detail}")]
-    Storage { node: NodeId, detail: String },
+    Storage { node: String, detail: String },
 }
 
 impl QuarantineError {
@@ -123,14 +123,14 @@ impl LocalNode {
                 .await;
             let pong = pong.ok().and_then(|pong| pb::NodePong::decode(pong).ok());
             pong.and_then(|pong| pong.quarantine)
-                .ok_or(QuarantineError::Unresponsive(node))?
+                .ok_or_else(|| QuarantineError::Unresponsive(self.view.node_name(node)))?
         } else {
             self.handle_quarantine_call(&call).await
         };
         if reply.error.is_empty() {
             Ok(reply)
         } else {
-            let detail = reply.error;
+            let (node, detail) = (self.view.node_name(node), reply.error);
             Err(QuarantineError::Storage { node, detail })
         }
     }
@@ -182,10 +182,11 @@ impl Control {
         let (node, shard) = (NodeId::new(read.node_id), read.shard_id);
         let record = self.local.view.node(node);
         if record.is_none_or(|record| record.state() == pb::NodeState::Removed) {
-            return Err(QuarantineError::UnknownNode(node));
+            return Err(QuarantineError::UnknownNode(self.local.view.node_name(node)));
         }
         let call = pb::QuarantineCall { read: Some(read) };
         let reply = self.local.call_quarantine(node, call, READ_TIMEOUT).await?;
+        let node = self.local.view.node_name(node);
         reply.page.ok_or(QuarantineError::NotFound { node, shard })
     }
 

@@ -68,10 +68,6 @@ impl RecoveryError {
     }
 }
 
-fn name_of(view: &View, node: NodeId) -> String {
-    view.node(node).map_or_else(|| node.to_string(), |node| node.name)
-}
-
 fn names<'a>(nodes: impl IntoIterator<Item = &'a pb::NodeRecord>) -> String {
     Vec::from_iter(nodes.into_iter().map(|node| node.name.as_str())).join(",")
 }
@@ -146,7 +142,7 @@ impl Control {
         let response = v1::RecoverResponse {
             lost_nodes: BTreeMap::from_iter(nodes.lost.iter().map(|node| (node.node_id, node.name.clone()))),
             catalog: (!has_quorum).then(|| v1::CatalogRecovery {
-                node: name_of(view, catalog.node),
+                node: view.node_name(catalog.node),
                 contact_us: catalog.replica.contact_us,
             }),
             shards,
@@ -202,7 +198,7 @@ impl Control {
                 .unlisted_node()
                 .map_or(Ok(()), |node| Err(RecoveryError::Unlisted(node))),
             Some(node) => Err(RecoveryError::NewerCatalog {
-                node: name_of(&self.local.view, node),
+                node: self.local.view.node_name(node),
                 address: self.local.view.client_address(node).unwrap_or_default(),
             }),
         }
@@ -226,7 +222,7 @@ impl Control {
             Some(survey) => survey.error,
             None => "it does not respond".to_owned(),
         };
-        let node = name_of(&self.local.view, node);
+        let node = self.local.view.node_name(node);
         Err(RecoveryError::Survey { node, detail })
     }
 

@@ -190,7 +190,7 @@ impl<'a> Plan<'a> {
         };
         row.set_state(state);
         if let Some(node) = node {
-            row.node = super::name_of(self.view, node);
+            row.node = self.view.node_name(node);
         }
         if let Some((_, copy)) = self.copies(place).iter().find(|(holder, _)| Some(*holder) == node) {
             row.last_sequence = copy.tail - 1;

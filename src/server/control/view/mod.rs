@@ -250,6 +250,11 @@ impl View {
         self.inner.read().nodes.get(&node).cloned()
     }
 
+    /// Returns a node's name for use in messages, or its ID if the catalog does not list the node.
+    pub fn node_name(&self, node: NodeId) -> String {
+        self.node(node).map_or_else(|| node.to_string(), |record| record.name)
+    }
+
     /// Returns a node's client address, if it is known.
     pub fn client_address(&self, node: NodeId) -> Option<String> {
         let inner = self.inner.read();

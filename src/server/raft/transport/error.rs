@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::handshake::HandshakeError;
 use crate::base::error_chain;
-use crate::model::{GroupId, NodeId, ReplicaId};
+use crate::model::{GroupId, ReplicaId};
 
 /// Error returned when a connection to a peer cannot be established.
 #[derive(Debug, thiserror::Error)]
@@ -37,11 +37,11 @@ pub(crate) enum SessionError {
     #[error("the node that hosts {0} is unknown")]
     UnknownReplica(ReplicaId),
     #[error("node {0} is not connected yet")]
-    NotConnected(NodeId),
+    NotConnected(String),
     #[error("node {node} is down: {reason}")]
-    Down { node: NodeId, reason: Arc<str> },
+    Down { node: String, reason: Arc<str> },
     #[error("node {0} has left the cluster")]
-    NodeLeft(NodeId),
+    NodeLeft(String),
     #[error("this node is stopping")]
     Stopping,
     #[error("{0} calls to this peer are already in flight")]

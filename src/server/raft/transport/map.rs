@@ -13,6 +13,7 @@ struct Table {
     replicas: HashMap<ReplicaId, NodeId>,
     /// `host:port` of the node's peer listener.
     nodes: BTreeMap<NodeId, String>,
+    names: HashMap<NodeId, String>,
     /// Nodes that have permanently left the cluster.
     removed: HashSet<NodeId>,
     /// Nodes that were discovered at a new address, as (recorded address, discovered address).
@@ -102,6 +103,18 @@ impl PeerMap {
     /// Marks nodes as permanently removed from the cluster. Their messages are rejected, and the sessions to them are closed.
     pub fn set_removed(&self, nodes: impl IntoIterator<Item = NodeId>) {
         self.change(|t| t.removed.extend(nodes));
+    }
+
+    /// Replaces the names by which errors refer to nodes.
+    pub fn set_names(&self, names: impl IntoIterator<Item = (NodeId, String)>) {
+        let names = names.into_iter().collect();
+        self.table.write().names = names;
+    }
+
+    /// Returns the node's name, or its ID if the name is unknown.
+    pub fn name(&self, node: NodeId) -> String {
+        let name = self.table.read().names.get(&node).cloned();
+        name.unwrap_or_else(|| node.to_string())
     }
 
     /// Returns whether the node has permanently left the cluster.

@@ -271,18 +271,19 @@ impl Peers {
     /// Like [`session`](Self::session), but takes a node ID.
     pub(super) async fn session_with(&self, node: NodeId, timeout: Duration) -> Result<Arc<Session>, SessionError> {
         let mut state = self.link(node)?;
+        let name = || self.0.map.name(node);
         let settled = state.wait_for(|s| !matches!(s, LinkState::Connecting));
         match tokio::time::timeout(timeout, settled).await {
             Ok(Ok(state)) => match &*state {
                 LinkState::Up(session) => Ok(session.clone()),
                 LinkState::Down(reason) => Err(SessionError::Down {
-                    node,
+                    node: name(),
                     reason: reason.clone(),
                 }),
-                LinkState::Connecting => Err(SessionError::NotConnected(node)),
+                LinkState::Connecting => Err(SessionError::NotConnected(name())),
             },
-            Ok(Err(_)) => Err(SessionError::NodeLeft(node)),
-            Err(_) => Err(SessionError::NotConnected(node)),
+            Ok(Err(_)) => Err(SessionError::NodeLeft(name())),
+            Err(_) => Err(SessionError::NotConnected(name())),
         }
     }
 

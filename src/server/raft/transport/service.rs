@@ -125,9 +125,11 @@ impl Peers {
                 rejected: false,
             });
         }
+        let map = Arc::clone(&self.0.map);
+        let name = move || map.name(node);
         if node == self.0.config.identity.node {
             let work = self.0.services.serve(node, method.into(), payload, millis(timeout));
-            let response = work.map(move |response| decode_response(node, Some(response)));
+            let response = work.map(move |response| decode_response(Some(response), &name));
             return Ok(PendingCall {
                 response: response.boxed(),
             });
@@ -138,22 +140,26 @@ impl Peers {
             .map_err(|e| CallError::not_sent(e.to_string()))?;
         let permits = tokio::time::timeout_at(deadline, session.permits(payload.len()))
             .await
-            .map_err(|_| CallError::not_sent(format!("too many calls to node {node} are in flight; try again")))?
-            .ok_or_else(|| CallError::not_sent(format!("node {node} is down: {}", session.reason())))?;
+            .map_err(|_| CallError::not_sent(format!("too many calls to node {} are in flight; try again", name())))?
+            .ok_or_else(|| CallError::not_sent(format!("node {} is down: {}", name(), session.reason())))?;
         let sent = send(&session, permits, method, payload, deadline)
-            .map_err(|reason| CallError::not_sent(format!("node {node} is down: {reason}")))?;
+            .map_err(|reason| CallError::not_sent(format!("node {} is down: {reason}", name())))?;
         let response = async move {
             match tokio::time::timeout_at(deadline, sent.response()).await {
-                Ok(Ok(pb::call_answer::Result::Service(response))) => decode_response(node, Some(response)),
+                Ok(Ok(pb::call_answer::Result::Service(response))) => decode_response(Some(response), &name),
                 Ok(Ok(
                     pb::call_answer::Result::Heartbeat(_)
                     | pb::call_answer::Result::Vote(_)
                     | pb::call_answer::Result::Transfer(_)
                     | pb::call_answer::Result::Error(_),
-                )) => decode_response(node, None),
-                Ok(Err(reason)) => Err(CallError::lost(format!("the session with node {node} ended: {reason}"))),
+                )) => decode_response(None, &name),
+                Ok(Err(reason)) => Err(CallError::lost(format!(
+                    "the session with node {} ended: {reason}",
+                    name()
+                ))),
                 Err(_) => Err(CallError::lost(format!(
-                    "node {node} did not respond before the call's deadline"
+                    "node {} did not respond before the call's deadline",
+                    name()
                 ))),
             }
         };
@@ -201,8 +207,8 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Converts a response into the caller's result.
-fn decode_response(node: NodeId, response: Option<pb::ServiceAnswer>) -> Result<Bytes, CallError> {
+/// Converts a response into the caller's result. `name` returns the name of the node that sent it.
+fn decode_response(response: Option<pb::ServiceAnswer>, name: &dyn Fn() -> String) -> Result<Bytes, CallError> {
     match response.and_then(|a| a.result) {
         Some(pb::service_answer::Result::Payload(payload)) => Ok(payload),
         Some(pb::service_answer::Result::Refusal(rejection)) => Err(CallError {
@@ -216,7 +222,8 @@ fn decode_response(node: NodeId, response: Option<pb::ServiceAnswer>) -> Result<
             rejected: true,
         }),
         None => Err(CallError::lost(format!(
-            "node {node} sent a response that this version does not understand"
+            "node {} sent a response that this version does not understand",
+            name()
         ))),
     }
 }
