@@ -463,12 +463,17 @@ impl Catalog {
             Err(_) => Err(AdminError::NoQuorum(
                 "a majority of its voters is not responding".into(),
             )),
-            Ok(Err(e @ (BarrierError::NoQuorum { .. } | BarrierError::NotLeader { .. }))) => {
-                Err(AdminError::NoQuorum(e.to_string()))
-            }
-            Ok(Err(e @ BarrierError::Stopped { .. })) => Err(AdminError::NotReady(e.to_string())),
+            Ok(Err(error)) => Err(barrier_error(error)),
             Ok(Ok(())) => Ok(group.status().last_applied.unwrap_or_default()),
         }
+    }
+}
+
+fn barrier_error(error: BarrierError) -> AdminError {
+    match error {
+        BarrierError::NoQuorum { reason, .. } => AdminError::NoQuorum(reason),
+        BarrierError::NotLeader { .. } => AdminError::NoQuorum("its leader has changed".into()),
+        BarrierError::Stopped { .. } => AdminError::NotReady(error.to_string()),
     }
 }
 
@@ -504,4 +509,17 @@ fn ensure_request_id(command: &mut pb::MetaCommand) -> bool {
         command.request_id = uuid::Uuid::now_v7().simple().to_string();
     }
     !command.request_id.is_empty()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_barrier_reports_the_lost_quorum_once() {
+        let (group, reason) = (GroupId::META, "1 of 3 voters responded".to_owned());
+        let text = barrier_error(BarrierError::NoQuorum { group, reason }).to_string();
+        assert_eq!(text.matches("no quorum").count(), 1, "{text}");
+        assert!(text.contains("1 of 3 voters"), "{text}");
+    }
 }

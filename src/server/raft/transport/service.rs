@@ -259,7 +259,7 @@ impl Services {
             let timeout = Duration::from_millis(timeout_ms);
             let result = tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| {
                 Err(CallFailure {
-                    message: format!("the call did not complete within {timeout:?}"),
+                    message: "the call did not complete before its deadline".into(),
                     retry: RetryClass::MayHaveHappened,
                 })
             });
@@ -303,4 +303,27 @@ fn encode_response(result: Result<Bytes, CallFailure>) -> pb::ServiceAnswer {
         }),
     };
     pb::ServiceAnswer { result: Some(result) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Stalled;
+
+    impl PeerService for Stalled {
+        fn call(&self, _: NodeId, _: PeerMethod, _: Bytes) -> BoxFuture<'static, Result<Bytes, CallFailure>> {
+            std::future::pending().boxed()
+        }
+    }
+
+    /// The timeout of a call is only the remainder of its request's timeout, and can be zero.
+    #[tokio::test]
+    async fn expired_call_does_not_report_its_timeout() {
+        let (services, method) = (Services::default(), i32::from(PeerMethod::Publish));
+        services.0.write().insert(method, Arc::new(Stalled));
+        let response = services.serve(NodeId::new(1), method, Bytes::new(), 0).await;
+        let error = decode_response(Some(response), &String::new).expect_err("the call expires");
+        assert_eq!(error.message, "the call did not complete before its deadline");
+    }
 }
