@@ -60,6 +60,8 @@ impl Globals {
 /// The connection of the running command.
 static TARGET: std::sync::OnceLock<Connect> = std::sync::OnceLock::new();
 static FIRST_CLIENT: std::sync::OnceLock<Client> = std::sync::OnceLock::new();
+/// Whether the settings of the first client could be meant for `mainstem dev`.
+static IS_DEV_TARGET: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
 const TARGET_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Connection flags.
@@ -191,6 +193,12 @@ impl Connect {
         FIRST_CLIENT.get()?.catalog_problem()
     }
 
+    /// Returns whether the user may have no cluster yet: the servers are on this machine, no context names a cluster, and
+    /// no server has responded.
+    pub(super) fn may_have_no_cluster() -> bool {
+        IS_DEV_TARGET.get() == Some(&true) && !FIRST_CLIENT.get().is_some_and(Client::has_reached_a_server)
+    }
+
     /// Names the cluster that the command uses, if it uses one. Blocks for a request to that cluster.
     pub(super) fn describe_target() -> Option<String> {
         let target = TARGET.get()?;
@@ -242,6 +250,8 @@ impl Connect {
             };
         }
         FIRST_CLIENT.get_or_init(|| client.clone());
+        let names_a_cluster = context.tls.is_some() || context.servers.iter().any(|server| server != DEFAULT_ADDRESS);
+        IS_DEV_TARGET.get_or_init(|| is_local && !names_a_cluster);
         match &self.cluster {
             Some(cluster) => Ok(client.of_cluster(cluster)?),
             None => Ok(client),

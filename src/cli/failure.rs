@@ -209,9 +209,13 @@ fn hint(e: &ClientError) -> Option<String> {
             "the server does not support this request: the address is a peer or gateway port, or the server is too \
              old"
         }
-        reason::UNREACHABLE => {
+        reason::UNREACHABLE if crate::connect::Connect::may_have_no_cluster() => {
             "start a server with `mainstem dev`, or select another with --server ADDRESS or `mainstem context use \
              NAME`"
+        }
+        reason::UNREACHABLE => {
+            "check that the nodes are running and reachable, or select others with --server ADDRESS or `mainstem \
+             context use NAME`"
         }
         "STREAM_NOT_FOUND" => {
             "`mainstem stream ls --removed` lists the streams, including removed ones that `mainstem stream undelete \

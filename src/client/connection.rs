@@ -92,6 +92,8 @@ struct Address {
     /// Whether the address is configured or is advertised by a current node.
     in_use: AtomicBool,
     failed: Mutex<Option<Instant>>,
+    /// The message of the last error at this address, unless the server was unreachable.
+    last_error: Mutex<Option<String>>,
     /// When the server was last verified to belong to the cluster.
     verified: Mutex<Option<Instant>>,
     probes: Arc<liveness::Probes>,
@@ -104,6 +106,7 @@ impl Address {
             name: name.to_owned(),
             in_use: AtomicBool::new(true),
             failed: Mutex::new(None),
+            last_error: Mutex::new(None),
             verified: Mutex::new(None),
             probes: Arc::default(),
             channel: Mutex::new(None),
@@ -292,6 +295,7 @@ impl Connection {
         if error.reason == reason::NOT_THIS_CLUSTER && !self.address(index).has_failed() {
             tracing::warn!(address = self.address(index).name, %error, "skipping a server of another cluster");
         }
+        *self.address(index).last_error.lock() = (error.reason != reason::UNREACHABLE).then(|| error.message.clone());
         if error.is_connection_failure() {
             *self.address(index).failed.lock() = Some(Instant::now());
             // The connection may be dead although it is still open.
@@ -506,10 +510,30 @@ impl Connection {
         }
     }
 
+    /// Lists the unreachable addresses with `cause`, and then the error of a server that was reached, if any.
+    fn describe_unreachable(&self, cause: &str) -> String {
+        let (mut unreachable, mut reached) = (Vec::new(), None);
+        for address in self.addresses.read().iter().filter(|a| a.is_in_use()) {
+            match &*address.last_error.lock() {
+                Some(error) => reached = Some(format!("the request failed at {}: {error}", address.name)),
+                None => unreachable.push(address.name.clone()),
+            }
+        }
+        match reached {
+            Some(reached) if !unreachable.is_empty() => {
+                format!(
+                    "cannot reach a server at {}: {cause}; {reached}",
+                    unreachable.join(", ")
+                )
+            }
+            Some(_) | None => format!("cannot reach a server at {}: {cause}", self.names()),
+        }
+    }
+
     /// Adds the list of addresses to an `UNREACHABLE` error, and names an expired client certificate.
     pub(crate) fn explain(&self, mut error: ClientError) -> ClientError {
         if error.reason == reason::UNREACHABLE {
-            error.message = format!("cannot reach a server at {}: {}", self.names(), error.message);
+            error.message = self.describe_unreachable(&error.message);
         }
         if [reason::UNREACHABLE, reason::CONNECTION_LOST].contains(&error.reason.as_str())
             && let Some(expired) = self.expired_certificate()
@@ -517,6 +541,13 @@ impl Connection {
             error.message = format!("{expired}: {}", error.message);
         }
         error
+    }
+}
+
+impl crate::Client {
+    /// Returns whether any call of this client has succeeded. It sends no request.
+    pub fn has_reached_a_server(&self) -> bool {
+        !self.connection.accepted.lock().is_empty()
     }
 }
 
@@ -598,6 +629,23 @@ mod tests {
         assert_eq!(c.names(), "a:1, c:1");
         c.fail_over(1, &unreachable_error());
         assert_eq!(chosen(&c, None), "c:1", "a recently failed address is tried last");
+    }
+
+    #[tokio::test]
+    async fn server_that_was_reached_is_not_called_unreachable() {
+        let c = connection(&["a:1", "b:1", "c:1"]);
+        c.fail_over(
+            0,
+            &ClientError::local(Code::DeadlineExceeded, reason::TIMED_OUT, "slow"),
+        );
+        c.fail_over(1, &unreachable_error());
+        let message = || c.explain(unreachable_error()).message;
+        assert_eq!(
+            message(),
+            "cannot reach a server at b:1, c:1: gone; the request failed at a:1: slow"
+        );
+        c.fail_over(0, &unreachable_error());
+        assert_eq!(message(), "cannot reach a server at a:1, b:1, c:1: gone");
     }
 
     #[tokio::test]

@@ -133,4 +133,21 @@ fn unreachable_server_exits_with_4_and_a_hint() {
         );
         assert!(stderr.contains("nothing was changed"), "{line}: {stderr}");
     }
+
+    // The user of a context already has a cluster.
+    let home = tempfile::tempdir().unwrap();
+    let contexts = home.path().join("mainstem/contexts");
+    std::fs::create_dir_all(&contexts).unwrap();
+    std::fs::write(contexts.join("prod.toml"), format!("servers = [{address:?}]")).unwrap();
+    let out = Command::new(env!("CARGO_BIN_EXE_mainstem"))
+        .args(["stream", "ls", "--context", "prod"])
+        .env("XDG_CONFIG_HOME", home.path())
+        .output()
+        .unwrap();
+    let stderr = String::from_utf8_lossy(&out.stderr);
+    assert_eq!(out.status.code(), Some(4), "{stderr}");
+    assert!(
+        stderr.contains(&address) && !stderr.contains("mainstem dev"),
+        "{stderr}"
+    );
 }
