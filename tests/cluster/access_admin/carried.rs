@@ -193,6 +193,7 @@ async fn carried_users_stay_within_the_link_and_the_policy() {
     ] {
         assert_fails(&root, line, "may not");
     }
+    assert_fails(&root, "node ls", "`mainstem user create NAME --role observer`");
     assert_fails(&reader, "pub orders x", "in cluster \"us\"");
     assert_fails(&reader, "pub orders x", "mainstem grant reader publish orders");
     assert_fails(&us_admin, "user rm eu/reader --yes", "--disable");

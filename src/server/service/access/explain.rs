@@ -13,7 +13,7 @@ use crate::base::abbreviate_list;
 use crate::base::reason::{self, Reason};
 use crate::control::view::StreamView;
 use crate::machine::meta::{Account, LinkScope};
-use crate::model::access::{NamePattern, ROLE_ADMIN, contains_key, split_user_name};
+use crate::model::access::{NamePattern, ROLE_ADMIN, ROLE_OBSERVER, ROLE_OPERATOR, contains_key, split_user_name};
 use crate::model::subject::Filter;
 use crate::wire::access::{action_name, grant_command, role_command};
 use crate::wire::spec::DEFAULT_NAMESPACE;
@@ -154,7 +154,17 @@ pub(super) fn missing_right(link: &LinkScope, permission: Permission<'_>) -> Opt
             right.word()
         ),
         None => {
-            "only a user who logs in to its home cluster can have that right; create a user in this cluster".to_owned()
+            let role = if permission == Permission::OBSERVE_CLUSTER {
+                ROLE_OBSERVER
+            } else if permission == Permission::OPERATE {
+                ROLE_OPERATOR
+            } else {
+                ROLE_ADMIN
+            };
+            format!(
+                "a user of cluster {cluster:?} cannot have that right here, whatever its grants: create a user in this \
+                 cluster with `mainstem user create NAME --role {role}`, and use its key"
+            )
         }
     })
 }
