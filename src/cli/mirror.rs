@@ -84,7 +84,7 @@ enum MirrorCommand {
     },
     /// Make a stream a mirror of the cluster that took it over
     ///
-    /// Messages that exist only in this cluster are quarantined in a separate stream.
+    /// Messages that exist only in this cluster are set aside in a separate stream.
     Rejoin {
         /// Stream name
         stream: String,

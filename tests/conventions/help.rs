@@ -113,3 +113,10 @@ fn second_spellings_work_but_are_not_taught() {
         command_tree().try_get_matches_from(words).unwrap();
     }
 }
+
+/// `quarantine ls` does not list the stream that a rejoin creates.
+#[test]
+fn rejoin_does_not_promise_a_quarantine() {
+    let help = stdout(&["mirror", "rejoin", "--help"]);
+    assert!(help.contains("aside") && !help.contains("quarantine"), "{help}");
+}
