@@ -134,3 +134,22 @@ fn deployments_use_settings_that_exist() {
     }
     assert!(wrong.is_empty(), "unknown settings: {wrong:?}");
 }
+
+#[test]
+fn concepts_explain_the_terms_in_the_output_of_the_quick_start() {
+    let page = std::fs::read_to_string(root().join("docs/start/concepts.md")).unwrap();
+    for term in [
+        "ack floor",
+        "backlog",
+        "catalog",
+        "current",
+        "pending",
+        "revision",
+        "tail",
+        "term",
+        "zone",
+    ] {
+        assert!(page.contains(&format!("**{term}**")), "{term}");
+    }
+    assert!(page.contains("`g6`"));
+}

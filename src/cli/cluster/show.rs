@@ -393,7 +393,7 @@ pub(super) fn nodes(nodes: &[Node]) -> Table {
         ">leaders",
         ">?size",
         ">?free",
-        "?meta",
+        "?catalog",
         "?version",
         "notes",
     ]);

@@ -121,13 +121,7 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
     let mut pairs = vec![
         ("name", spec.name.clone()),
         ("namespace", spec.namespace.clone()),
-        (
-            "id",
-            format!(
-                "{} (epoch {}, revision {})",
-                stream.stream_id, stream.epoch, stream.revision
-            ),
-        ),
+        ("id", format!("{} (revision {})", stream.stream_id, stream.revision)),
         ("state", state(stream).to_owned()),
     ];
     if let Some(until) = stream.removed_until_us {
