@@ -10,7 +10,7 @@ lock() {
     --output-file "requirements/$1.txt" "${@:2}" "${arguments[@]}"
 }
 
-client=(pyproject.toml --extra lz4 --extra zstd)
+client=(pyproject.toml --extra lz4 --extra opentelemetry --extra zstd)
 lock all "${client[@]}" --group build --group test --group all
 # These groups share an environment with `all`, so they must have the same versions.
 lock build --group build --constraint requirements/all.txt

@@ -16,7 +16,7 @@ from mainstem.access import Identity
 from mainstem.admin import ConsumerInfo, ServerInfo, StreamInfo, SubjectInfo, consumer_spec, stream_spec
 from mainstem.batch import Compression
 from mainstem.bucket import STREAM_PREFIX, Bucket, Watch, create_bucket, stream_of, stream_settings
-from mainstem.combiner import Combiner, acks_of, call_publish
+from mainstem.combiner import Combiner, call_publish, publish_request
 from mainstem.config import DEFAULT_SERVER, Config, ConnectionState
 from mainstem.connection import Connection, Repeat
 from mainstem.consumer import Consumer, DeadLetter, Delivery
@@ -156,6 +156,9 @@ class Client(Live):
             subject, payload, key=key, id=id, headers=headers, event_time=event_time, ttl=ttl, rollup=rollup, **schedule
         )
         expect = expectation(subject, expect_last_sequence, expect_last_subject_sequence, expect_subject)
+        if tracer := self._connection.config.tracer:
+            with tracer.sending(stream, message) as traced:
+                return await with_timeout(self._combiner.publish(stream, traced, expect), timeout)
         return await with_timeout(self._combiner.publish(stream, message, expect), timeout)
 
     async def publish_atomic(
@@ -183,7 +186,7 @@ class Client(Live):
             request.expect.last_sequence = expect_last_sequence
         for subject, sequence in (expect or {}).items():
             request.expect.subjects.add(subject=subject, last_sequence=sequence)
-        return acks_of(await call_publish(self._connection, request))
+        return await publish_request(self._connection, request)
 
     async def increment(self, stream: str, subject: str, by: int = 1) -> int:
         """Adds `by` to the counter of a subject, exactly once, and returns the new total.

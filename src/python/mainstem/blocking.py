@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from concurrent import futures
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from mainstem import aio, consumer, reader
@@ -27,6 +28,7 @@ from mainstem.v1.consumer_pb2 import ACK_KIND_DONE
 if TYPE_CHECKING:
     from typing import Concatenate
 
+    from opentelemetry.context import Context
     from typing_extensions import ParamSpec, Self, Unpack
 
     from mainstem.bucket import BucketSettings
@@ -131,7 +133,9 @@ class Publisher(Live):
     def __init__(self, publisher: aio.Publisher) -> None:
         self._publisher = publisher
         self.stream = publisher.stream
-        self._outbox: deque[Message] = deque()
+        self._tracer = publisher._connection.config.tracer
+        # Each message has its caller's trace context, because one task sends for all callers.
+        self._outbox: deque[tuple[Message, Context | None]] = deque()
         self._lock = Mutex()
         self._is_started = False
         self._sending: futures.Future[None] | None = None
@@ -157,7 +161,7 @@ class Publisher(Live):
             dropped, self._dropped = self._dropped, None
             if dropped:
                 raise dropped
-            self._outbox.append(message)
+            self._outbox.append((message, self._tracer.current_context() if self._tracer else None))
             if self._sending is None:
                 self._sending = asyncio.run_coroutine_threadsafe(self._send(), running_loop())
         if len(self._outbox) > _OUTBOX_MESSAGES:
@@ -169,9 +173,9 @@ class Publisher(Live):
                 if not self._outbox:
                     self._sending = None
                     return
-                message = self._outbox.popleft()
+                message, parent = self._outbox.popleft()
             try:
-                await self._publisher.push(message)
+                await self._publisher.push(message, parent=parent)
             except Exception as error:
                 self._publisher.note_failure(error)
                 if not isinstance(error, InvalidArgument):
@@ -382,6 +386,10 @@ class Consumer(Live):
     def output(self, stream: str, *, within: Span = 3_600) -> Output:
         return Output(run(self._aio.output(stream, within=within)))
 
+    def process_span(self, message: Message) -> AbstractContextManager[None]:
+        return self._aio.process_span(message)
+
+    process_span.__doc__ = aio.Consumer.process_span.__doc__
     output.__doc__ = aio.Consumer.output.__doc__
     subscribe.__doc__ = aio.Consumer.subscribe.__doc__
     stop.__doc__ = aio.Consumer.stop.__doc__

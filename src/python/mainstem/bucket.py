@@ -28,6 +28,7 @@ from mainstem.lock import Lock
 from mainstem.messages import (
     SUBJECT_BYTES_MAX,
     Bytes,
+    Message,
     Rollup,
     Span,
     StartAt,
@@ -36,6 +37,7 @@ from mainstem.messages import (
     span_us,
     time_of,
 )
+from mainstem.publisher import expectation
 from mainstem.reader import Reader, Sequential
 from mainstem.tasks import Retries
 from mainstem.v1 import admin_pb2, key_value_pb2, read_pb2
@@ -269,16 +271,17 @@ class Bucket:
     ) -> int:
         # Without the rollup, an older value would reappear when this one expires.
         rollup: Rollup | None = None if ttl is None else "subject"
-        ack = await self._client.publish(
+        message = Message(
             self._subject(key),
             value,
-            stream=self.stream,
             id=uuid.uuid4().hex,
             headers={_OPERATION: operation} if operation else None,
             ttl=ttl,
             rollup=rollup,
-            expect_last_subject_sequence=revision,
         )
+        # `Client.publish` would store trace headers with the value.
+        expect = expectation(message.subject, None, revision, None)
+        ack = await self._client._combiner.publish(self.stream, message, expect)
         # A retried write has no sequence if it was already replaced. Any outdated revision is equivalent then.
         return ack.sequence or 1
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 from grpc import StatusCode
@@ -62,6 +63,13 @@ async def call_publish(
     if response.HasField("leader"):
         connection.follow(request.stream, response.leader)
     return response
+
+
+async def publish_request(connection: Connection, request: publish_pb2.PublishRequest) -> list[Ack]:
+    """Publishes an application's messages in one request. With tracing, each message gets a `send` span."""
+    tracer = connection.config.tracer
+    with tracer.sending_all(request) if tracer else nullcontext():
+        return acks_of(await call_publish(connection, request))
 
 
 def acks_of(response: publish_pb2.PublishResponse) -> list[Ack]:

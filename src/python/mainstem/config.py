@@ -10,12 +10,15 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
-from typing import Literal, TypedDict
+from typing import TYPE_CHECKING, Literal, TypedDict
 
 from mainstem.access import ApiKey, is_loopback
 from mainstem.certificates import Certificates, Pem
 from mainstem.errors import invalid
 from mainstem.messages import Span, span_us
+
+if TYPE_CHECKING:
+    from mainstem.tracing import Tracer
 
 DEFAULT_SERVER = "127.0.0.1:7411"
 
@@ -75,6 +78,8 @@ class ClientSettings(TypedDict, total=False):
     """How long to retry a call that is safe to retry. Default: 10 seconds."""
     on_state_change: Callable[[ConnectionState], object]
     """Called with each new state, one call at a time. With asyncio it may be a coroutine function."""
+    tracing: bool
+    """Create OpenTelemetry spans, and add trace headers to messages. Needs the extra `opentelemetry`."""
 
 
 @dataclass(frozen=True)
@@ -94,6 +99,7 @@ class Config:
     timeout: float
     retry_for: float
     on_state_change: Callable[[ConnectionState], object] | None
+    tracer: Tracer | None
 
     @classmethod
     def of(
@@ -115,6 +121,7 @@ class Config:
         timeout: Span = 30.0,
         retry_for: Span = 10.0,
         on_state_change: Callable[[ConnectionState], object] | None = None,
+        tracing: bool = False,
         **unknown: object,
     ) -> Config:
         if unknown:
@@ -123,6 +130,8 @@ class Config:
         if not isinstance(insecure_key, bool):
             # A string from the environment, such as "false", would count as true.
             raise invalid(f"insecure_key must be a bool, not {type(insecure_key).__name__}")
+        if not isinstance(tracing, bool):
+            raise invalid(f"tracing must be a bool, not {type(tracing).__name__}")
         if (tls_cert is None) != (tls_key is None):
             raise invalid("tls_cert and tls_key must be given together")
         if not (isinstance(cluster, str) and all("!" <= letter <= "~" for letter in cluster)):
@@ -147,6 +156,7 @@ class Config:
             timeout=span_us(timeout, "timeout") / 1e6,
             retry_for=span_us(retry_for, "retry_for") / 1e6,
             on_state_change=on_state_change,
+            tracer=_tracer() if tracing else None,
         )
         for name in names:
             if config.exposes_key(name):
@@ -160,6 +170,14 @@ class Config:
     def exposes_key(self, address: str) -> bool:
         """Whether a call to this address would send the API key unencrypted over a network, without permission."""
         return self.key is not None and self.credentials is None and not self.insecure_key and not is_loopback(address)
+
+
+def _tracer() -> Tracer:
+    try:
+        from mainstem.tracing import Tracer
+    except ImportError as error:
+        raise invalid("tracing needs the package opentelemetry-api: install mainstem[opentelemetry]") from error
+    return Tracer()
 
 
 def _api_key(key: str | None, key_file: str | Path | None) -> ApiKey | None:

@@ -6,6 +6,7 @@ import asyncio
 import threading
 import warnings
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from mainstem.buffer import Delivered
@@ -13,7 +14,7 @@ from mainstem.connection import Connection
 from mainstem.dispatcher import Dispatcher
 from mainstem.errors import Closed, MainstemError, invalid
 from mainstem.feed import ConsumerOptions
-from mainstem.messages import Span, seconds_of, span_us
+from mainstem.messages import Message, Span, seconds_of, span_us
 from mainstem.output import Output, check_window
 from mainstem.subscription import ErrorHandler, Subscription
 from mainstem.tasks import CLOSE_SECONDS, Live, UnusableCallback, check_callback, invoke
@@ -31,6 +32,7 @@ else:
 
 # The redelivery delay after a handler's exception, if the consumer has no back-off.
 _HANDLER_RETRY_DELAY = 1.0
+_NO_SPAN = nullcontext()
 
 
 class Tie(Live):
@@ -210,7 +212,7 @@ class Consumer(Live, Generic[D]):
 
         async def handle(message: D) -> None:
             try:
-                with self._feed.keeping(message):
+                with self._feed.keeping(message), self.process_span(message):
                     await invoke(handler, message, waits_for_futures=True)
             except Exception as error:
                 if isinstance(error, UnusableCallback):
@@ -226,6 +228,14 @@ class Consumer(Live, Generic[D]):
                 await ack(message)
 
         return Subscription(self._connection, self, handle, on_error, concurrency)
+
+    def process_span(self, message: Message) -> AbstractContextManager[None]:
+        """Returns a context manager that runs its block in a `process` span, as `subscribe` runs a handler.
+
+        The span continues the message's trace. Without the client's setting `tracing`, there is no span.
+        """
+        tracer = self._connection.config.tracer
+        return tracer.processing(self.stream, self.name, message) if tracer else _NO_SPAN
 
     async def output(self, stream: str, *, within: Span = 3_600) -> Output:
         """Returns an output, which stores the results of each message once in `stream`.

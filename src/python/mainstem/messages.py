@@ -30,6 +30,7 @@ T = TypeVar("T")
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _MICROSECOND = timedelta(microseconds=1)
 SUBJECT_BYTES_MAX = 2_048
+HEADERS_MAX = 64
 _U64_MAX = (1 << 64) - 1
 _NOT_IN_SUBJECTS = re.compile(r"[\s\x00-\x1f\x7f-\x9f*>]")
 _UNIT_SECONDS = {
@@ -278,8 +279,8 @@ class Message:
         if schedule:
             check_schedule(schedule, "Message")
             checked += _schedule_headers(**schedule)
-        if len(checked) > 64:
-            raise invalid(f"the message has {len(checked)} headers; at most 64 are allowed", "BAD_MESSAGE")
+        if len(checked) > HEADERS_MAX:
+            raise invalid(f"the message has {len(checked)} headers; at most {HEADERS_MAX} are allowed", "BAD_MESSAGE")
         self.headers = HeaderList(checked) if checked else _NO_HEADERS
         self.event_time_us = None if event_time is None else microseconds_of(event_time)
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from mainstem import rpc
 from mainstem.admin import ACK_WAIT_US
 from mainstem.buffer import Delivered
-from mainstem.combiner import acks_of, call_publish
+from mainstem.combiner import publish_request
 from mainstem.connection import Connection
 from mainstem.errors import AccessDenied, MainstemError, StreamNotFound, invalid
 from mainstem.messages import Ack, Message
@@ -73,7 +73,7 @@ class Output(Live):
         if request.messages:
             try:
                 with self._tie.feed.keeping(message):
-                    acks = acks_of(await call_publish(self._connection, request))
+                    acks = await publish_request(self._connection, request)
             except MainstemError as error:
                 if isinstance(error, (StreamNotFound, AccessDenied)) or error.reason == "STREAM_SEALED":
                     await self._tie.feed.fail(message, error)

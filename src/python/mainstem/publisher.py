@@ -9,7 +9,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Coroutine, Iterable, I
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from mainstem.batch import encode_record
+from mainstem.batch import MESSAGE_BYTES_MAX, encode_record
 from mainstem.connection import Repeat, after_all
 from mainstem.errors import MainstemError, Retry, closed, invalid, timed_out
 from mainstem.lanes import Batch
@@ -19,6 +19,7 @@ from mainstem.tasks import keep, within
 from mainstem.v1 import publish_pb2
 
 if TYPE_CHECKING:
+    from opentelemetry.context import Context
     from typing_extensions import Unpack
 
     from mainstem.messages import Schedule
@@ -231,8 +232,14 @@ class Publisher(Producer):
         message: Message,
         waiter: asyncio.Future[Ack] | None = None,
         expect: publish_pb2.Expectation | None = None,
+        *,
+        parent: Context | None = None,
+        has_span: bool = False,
     ) -> None:
-        """Queues a message, waiting while the memory limit is reached. Its outcome goes to `waiter`, or to `flush`."""
+        """Queues a message, waiting while the memory limit is reached. Its outcome goes to `waiter`, or to `flush`.
+
+        With tracing, the message's span is a child of `parent`, or else of the current context.
+        """
         self._connection.check_loop()
         if self._closing:
             raise closed("publisher")
@@ -240,6 +247,11 @@ class Publisher(Producer):
             self._has_sent = True
         if self._task is None:
             await self.open()
+        if (tracer := self._connection.config.tracer) and not has_span:
+            limits = self._spec.limits
+            bytes_max = min(limits.max_message_bytes or MESSAGE_BYTES_MAX, limits.max_bytes or MESSAGE_BYTES_MAX)
+            with tracer.sending(self.stream, message, bytes_max, waiter, parent) as traced:
+                return await self.push(traced, waiter, expect, has_span=True)
         record = encode_record(message)
         while self._memory and self._memory + len(record) > self._memory_bytes and not self._end:
             self._memory_freed.clear()
