@@ -13,6 +13,8 @@ use super::publisher::{Moment, PubAck};
 use super::reader::{Fetched, Start};
 use crate::Client;
 use crate::message;
+use crate::model::limits::MESSAGE_BYTES_MAX;
+use crate::telemetry::Span;
 use crate::wire::options::STREAM;
 use crate::wire::v1::publish_service_client::PublishServiceClient;
 use crate::wire::v1::read_service_client::ReadServiceClient;
@@ -379,12 +381,27 @@ impl Client {
         let request = message!(v1::PublishRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
-            messages: messages.into_iter().map(Into::into).collect(),
             expect: expect.map(Into::into),
-            first_sent_us_ago: None,
-            atomic: false,
         });
-        self.publish_request(request, repeat).await
+        self.publish_messages(request, messages, repeat).await
+    }
+
+    /// Adds an application's messages to `request` and publishes them. With tracing, each message gets a `send` span.
+    pub(super) async fn publish_messages(
+        &self,
+        mut request: v1::PublishRequest,
+        mut messages: Vec<Message>,
+        repeat: Idempotency,
+    ) -> Result<Vec<PubAck>, ClientError> {
+        let mut spans = Vec::new();
+        if self.is_traced {
+            for message in &mut messages {
+                spans.push(Span::send(&request.stream, message, MESSAGE_BYTES_MAX));
+            }
+        }
+        request.messages = messages.into_iter().map(Into::into).collect();
+        let acks = self.publish_request(request, repeat).await;
+        acks.inspect_err(|error| spans.iter().for_each(|span| span.fail(&error.reason, &error.message)))
     }
 
     /// Retries a single message from a batch that was first sent at `first_sent` and may have been stored.

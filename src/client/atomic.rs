@@ -82,11 +82,10 @@ impl Client {
         let request = message!(v1::PublishRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
-            messages: messages.into_iter().map(Into::into).collect(),
             expect: expect.into(),
             first_sent_us_ago: None,
             atomic: true,
         });
-        self.publish_request(request, Idempotency::ById).await
+        self.publish_messages(request, messages, Idempotency::ById).await
     }
 }

@@ -29,6 +29,8 @@ pub struct Client {
     pub(crate) consistency: proto::Consistency,
     /// If set, updates, deletions and purges apply only to the stream with this ID. See [`Client::meaning`].
     pub(crate) pinned_stream_id: Option<Arc<str>>,
+    /// Whether publishing and processing create OpenTelemetry spans.
+    pub(crate) is_traced: bool,
 }
 
 impl Client {
@@ -54,6 +56,7 @@ impl Client {
             connection,
             consistency: proto::Consistency::Linearizable,
             pinned_stream_id: None,
+            is_traced: false,
         }
     }
 
@@ -86,7 +89,7 @@ impl Client {
 
     /// Returns a builder for a publisher to `stream`.
     pub fn publisher(&self, stream: impl Into<String>) -> PublisherBuilder {
-        PublisherBuilder::new(Arc::clone(&self.connection), stream.into())
+        PublisherBuilder::new(Arc::clone(&self.connection), stream.into(), self.is_traced)
     }
 
     /// Returns a builder for a reader of `stream`.

@@ -81,7 +81,11 @@ impl Client {
     /// Returns a handle to a bucket, without checking that the bucket exists.
     pub fn bucket(&self, name: &str) -> Bucket {
         Bucket {
-            client: self.clone(),
+            // Trace headers would be stored with every value.
+            client: Client {
+                is_traced: false,
+                ..self.clone()
+            },
             name: name.to_owned(),
             stream: BucketName::new(name).stream(),
             ttl: None,

@@ -53,6 +53,8 @@ mod reader;
 mod recovery;
 mod region;
 mod settings;
+#[cfg_attr(not(feature = "opentelemetry"), path = "telemetry_disabled.rs")]
+mod telemetry;
 mod test_server;
 #[cfg(test)]
 mod testing;
@@ -84,6 +86,8 @@ pub use crate::reader::{Fetched, MessageBatch, Messages, ReadEvent, Reader, Read
 pub use crate::settings::{
     AckMode, ConsumerConfig, Discard, PartitionBy, Replay, Retention, Sharing, Source, StreamConfig,
 };
+#[cfg(feature = "opentelemetry")]
+pub use crate::telemetry::trace_context;
 pub use crate::test_server::TestServer;
 
 #[doc(hidden)]
@@ -104,3 +108,8 @@ struct Readme;
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/develop/rust.md")]
 struct Guide;
+
+/// Compiles the Rust examples in the manual's tracing guide as doc tests.
+#[cfg(all(doctest, feature = "opentelemetry"))]
+#[doc = include_str!("../../docs/develop/tracing.md")]
+struct TracingGuide;

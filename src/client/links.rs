@@ -29,6 +29,7 @@ impl Client {
             connection: self.connection.via_link(name)?,
             consistency: self.consistency,
             pinned_stream_id: None,
+            is_traced: self.is_traced,
         })
     }
 

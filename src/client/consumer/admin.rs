@@ -19,7 +19,7 @@ fn consumers(channel: Channel) -> ConsumerServiceClient<Channel> {
 impl Client {
     /// Returns a builder for a client of the named consumer.
     pub fn consumer(&self, stream: impl Into<String>, name: impl Into<String>) -> ConsumerBuilder {
-        ConsumerBuilder::new(self.connection.clone(), stream.into(), name.into())
+        ConsumerBuilder::new(self.connection.clone(), stream.into(), name.into(), self.is_traced)
     }
 
     /// Creates a consumer. The returned flag is `true` if an identical consumer already existed.

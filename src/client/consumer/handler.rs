@@ -8,6 +8,8 @@ use futures_util::stream::FuturesUnordered;
 
 use super::{Consumer, Delivered};
 use crate::error::ClientError;
+use crate::message::StoredMessage;
+use crate::telemetry::Span;
 
 /// The redelivery delay after a handler's error, if the consumer has no backoff.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -56,19 +58,35 @@ impl Consumer {
                 Some(()) = running.next() => continue,
             };
             let Ok(Some(message)) = next else { break next.map(drop) };
+            let span = self.process_span(&message);
             running.push(async move {
                 let delay = if message.backoff.is_zero() {
                     RETRY_DELAY
                 } else {
                     message.backoff
                 };
-                match message.keep_during(handler(&message)).await {
+                let outcome = match &span {
+                    Some(span) => message.keep_during(span.scope(handler(&message))).await,
+                    None => message.keep_during(handler(&message)).await,
+                };
+                match outcome {
                     Ok(()) => message.ack(),
-                    Err(error) => message.nak_with(delay, &error.to_string()),
+                    Err(error) => {
+                        let reason = error.to_string();
+                        if let Some(span) = &span {
+                            span.fail(std::any::type_name::<E>(), &reason);
+                        }
+                        message.nak_with(delay, &reason);
+                    }
                 }
             });
         };
         while running.next().await.is_some() {}
         end
+    }
+
+    /// Starts a `process` span if the client is traced.
+    pub(crate) fn process_span(&self, message: &StoredMessage) -> Option<Span> {
+        self.is_traced.then(|| Span::process(&self.stream, &self.name, message))
     }
 }

@@ -48,6 +48,7 @@ pub struct ConsumerBuilder {
     options: DeliveryOptions,
     one_per_key: bool,
     on_wait: Option<WaitHook>,
+    is_traced: bool,
 }
 
 /// A session ID that the server never assigns, used to make an ack non-cumulative.
@@ -84,7 +85,7 @@ fn default_client_name() -> String {
 }
 
 impl ConsumerBuilder {
-    pub(crate) fn new(connection: Arc<Connection>, stream: String, name: String) -> Self {
+    pub(crate) fn new(connection: Arc<Connection>, stream: String, name: String, is_traced: bool) -> Self {
         ConsumerBuilder {
             connection,
             stream,
@@ -96,6 +97,7 @@ impl ConsumerBuilder {
             retry_for: None,
             one_per_key: false,
             on_wait: None,
+            is_traced,
             options: DeliveryOptions {
                 client: default_client_name(),
                 ..DeliveryOptions::default()
@@ -197,6 +199,7 @@ impl ConsumerBuilder {
             outbox,
             task: Some(task),
             is_on_demand,
+            is_traced: self.is_traced,
         })
     }
 }
@@ -233,6 +236,7 @@ pub struct Consumer {
     task: Option<tokio::task::JoinHandle<()>>,
     /// Whether prefetching is disabled, so that each message is requested when the application waits for it.
     is_on_demand: bool,
+    is_traced: bool,
 }
 
 impl Consumer {

@@ -49,7 +49,10 @@ impl Consumer {
     /// # }
     /// ```
     pub async fn output(&self, stream: &str, within: Duration) -> Result<Output, ClientError> {
-        let client = Client::of(self.connection.clone());
+        let client = Client {
+            is_traced: self.is_traced,
+            ..Client::of(self.connection.clone())
+        };
         let consumer = client.get_consumer(&self.stream, &self.name).await?;
         let spec = consumer.spec.unwrap_or_default();
         if spec.ack() != v1::AckPolicy::Explicit {
@@ -106,12 +109,8 @@ impl Output {
             let request = message!(v1::PublishRequest {
                 namespace: self.client.namespace(),
                 stream: self.stream.clone(),
-                messages: results.into_iter().map(Into::into).collect(),
-                expect: None,
-                first_sent_us_ago: None,
-                atomic: false,
             });
-            let publish = self.client.publish_request(request, Idempotency::ById);
+            let publish = self.client.publish_messages(request, results, Idempotency::ById);
             acks = match input.keep_during(publish).await {
                 Ok(acks) => acks,
                 Err(error) => {

@@ -19,6 +19,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, JoinHandle};
 
@@ -41,6 +42,8 @@ use super::error::{ClientError, RetryClass, reason};
 use super::message::{Expect, Message};
 use crate::model::Codec;
 use crate::model::batch::{RECORD_PREFIX_BYTES, RecordFields, content_bytes};
+use crate::model::limits::MESSAGE_BYTES_MAX;
+use crate::telemetry::Span;
 use crate::wire::v1;
 
 /// The outcome of a batch, for [`PublisherBuilder::on_batch`].
@@ -84,6 +87,7 @@ pub struct PublisherBuilder {
     config: PublisherConfig,
     sizes: Sizes,
     producer: Option<Producer>,
+    is_traced: bool,
 }
 
 impl std::fmt::Debug for PublisherBuilder {
@@ -94,7 +98,7 @@ impl std::fmt::Debug for PublisherBuilder {
 }
 
 impl PublisherBuilder {
-    pub(super) fn new(connection: Arc<Connection>, stream: String) -> Self {
+    pub(super) fn new(connection: Arc<Connection>, stream: String, is_traced: bool) -> Self {
         PublisherBuilder {
             connection,
             config: PublisherConfig {
@@ -113,6 +117,7 @@ impl PublisherBuilder {
                 linger: Duration::from_millis(1),
             },
             producer: None,
+            is_traced,
         }
     }
 
@@ -243,6 +248,10 @@ impl PublisherBuilder {
         }
         self.sizes = self.sizes.capped_by(opened.spec.as_ref());
         let rules = self.config.stop_at_failure.then(|| Rules::new(opened.spec.as_ref()));
+        let traced = self.is_traced.then(|| Destination {
+            stream: self.config.stream.clone(),
+            message_bytes_max: rules::message_bytes_max(opened.spec.as_ref()).min(MESSAGE_BYTES_MAX as u64) as usize,
+        });
         let mut flight = Flight::new(self.config.stop_at_failure);
         flight.has_counters = opened.spec.as_ref().is_some_and(|spec| spec.counters);
         flight.opened(splitter.shards(), opened.window.unwrap_or_default());
@@ -284,6 +293,7 @@ impl PublisherBuilder {
             queue,
             identity,
             rules,
+            traced,
             abort: task.abort_handle(),
             task: Mutex::new(Some(task)),
         })
@@ -331,9 +341,18 @@ pub struct Publisher {
     /// The stream's subjects and size limits, used to predict rejections. Set only with
     /// [`stop_at_failure`](PublisherBuilder::stop_at_failure).
     rules: Option<Rules>,
+    /// Set only with tracing.
+    traced: Option<Destination>,
     abort: AbortHandle,
     /// The background session task, or `None` once it has been joined.
     task: Mutex<Option<JoinHandle<()>>>,
+}
+
+/// The stream of a traced publisher.
+#[derive(Debug)]
+struct Destination {
+    stream: String,
+    message_bytes_max: usize,
 }
 
 impl Publisher {
@@ -348,6 +367,32 @@ impl Publisher {
     }
 
     async fn publish_inner(
+        &self,
+        message: &Message,
+        expect: Option<&v1::Expectation>,
+    ) -> Result<PendingAck, ClientError> {
+        match &self.traced {
+            // Boxed, so that the future of an untraced call stays small.
+            Some(to) => Box::pin(self.publish_traced(to, message.clone(), expect)).await,
+            None => self.publish_unchanged(message, expect).await,
+        }
+    }
+
+    /// Queues a message in a `send` span, which ends when the ack resolves or is dropped.
+    async fn publish_traced(
+        &self,
+        to: &Destination,
+        mut message: Message,
+        expect: Option<&v1::Expectation>,
+    ) -> Result<PendingAck, ClientError> {
+        let span = Span::send(&to.stream, &mut message, to.message_bytes_max);
+        let queued = self.publish_unchanged(&message, expect).await;
+        let mut ack = queued.inspect_err(|error| span.fail(&error.reason, &error.message))?;
+        ack.span = Some(Box::new(span));
+        Ok(ack)
+    }
+
+    async fn publish_unchanged(
         &self,
         message: &Message,
         expect: Option<&v1::Expectation>,
@@ -384,6 +429,7 @@ impl Publisher {
                     return Ok(PendingAck {
                         outcome: ticket.wait(),
                         position,
+                        span: None,
                     });
                 }
                 Err(bytes) => self.queue.wait_for_space(bytes).await,
@@ -433,6 +479,11 @@ impl Publisher {
 
     /// Queues a message from borrowed fields, without returning an ack. [`Publisher::flush`] reports failures.
     pub async fn send_fields(&self, fields: &RecordFields<'_>) -> Result<(), ClientError> {
+        if let Some(to) = &self.traced {
+            return Box::pin(self.publish_traced(to, to_message(fields), None))
+                .await
+                .map(drop);
+        }
         if !self.fits(fields) {
             let alone = v1::Expectation::default();
             return self
@@ -453,7 +504,7 @@ impl Publisher {
     ///
     /// If this call fails, the messages before the failing one remain queued. Use [`taken`](Self::taken) to count them.
     pub async fn send_all(&self, messages: &[Message]) -> Result<(), ClientError> {
-        if self.rules.is_some() {
+        if self.rules.is_some() || self.traced.is_some() {
             for message in messages {
                 drop(self.publish_inner(message, None).await?);
             }
@@ -561,6 +612,18 @@ impl Drop for CloseOnDrop {
             self.0.failed(&task_exited().for_unknown_outcome(), &[]);
         }
         drop(self.0.drain());
+    }
+}
+
+fn to_message(fields: &RecordFields<'_>) -> Message {
+    let header = |&(name, value): &(&str, &[u8])| (name.to_owned(), Bytes::copy_from_slice(value));
+    Message {
+        subject: fields.subject.to_owned(),
+        payload: Bytes::copy_from_slice(fields.payload),
+        key: fields.key.map(Bytes::copy_from_slice),
+        message_id: fields.message_id.map(str::to_owned),
+        event_time_us: fields.event_time.map(|time| time.get()),
+        headers: fields.headers.iter().map(header).collect(),
     }
 }
 

@@ -22,17 +22,13 @@ pub(super) struct Rules {
 impl Rules {
     pub(super) fn new(spec: Option<&v1::StreamSpec>) -> Self {
         let subjects = spec.map(|spec| spec.subjects.as_slice()).unwrap_or_default();
-        let limits = spec.and_then(|spec| spec.limits).unwrap_or_default();
         Rules {
             // If a newer server uses filter syntax that this client cannot parse, accept every subject.
             subjects: match subjects {
                 [] => FilterSet::all(),
                 subjects => FilterSet::parse(subjects).unwrap_or_else(|_| FilterSet::all()),
             },
-            message_bytes_max: limits
-                .max_message_bytes
-                .map_or(u64::MAX, u64::from)
-                .min(limits.max_bytes.unwrap_or(u64::MAX)),
+            message_bytes_max: message_bytes_max(spec),
             is_outdated: AtomicBool::new(false),
         }
     }
@@ -47,6 +43,13 @@ impl Rules {
     pub(super) fn invalidate(&self) {
         self.is_outdated.store(true, Ordering::Relaxed);
     }
+}
+
+/// Returns the stream's own limit on the size of a message, or `u64::MAX` if it has none.
+pub(super) fn message_bytes_max(spec: Option<&v1::StreamSpec>) -> u64 {
+    let limits = spec.and_then(|spec| spec.limits).unwrap_or_default();
+    let message_bytes = limits.max_message_bytes.map_or(u64::MAX, u64::from);
+    message_bytes.min(limits.max_bytes.unwrap_or(u64::MAX))
 }
 
 impl Sizes {

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, Waker};
 use parking_lot::Mutex;
 
 use crate::error::{ClientError, RetryClass, reason};
+use crate::telemetry::Span;
 use crate::wire::v1;
 
 /// The acknowledgement of one published message.
@@ -272,6 +273,7 @@ impl Future for OutcomeFuture {
 pub struct PendingAck {
     pub(super) outcome: OutcomeFuture,
     pub(super) position: u32,
+    pub(super) span: Option<Box<Span>>,
 }
 
 impl Future for PendingAck {
@@ -281,7 +283,11 @@ impl Future for PendingAck {
         let position = self.position;
         let OutcomeFuture { ticket, slot } = &mut self.outcome;
         let fate = ticket.poll(slot, cx, |state| state.outcome_at(position));
-        fate.map(|(outcome, begin)| match outcome {
+        let (outcome, begin) = std::task::ready!(fate);
+        if let (Some(span), Err(error)) = (self.span.take(), &outcome) {
+            span.fail(&error.reason, &error.message);
+        }
+        Poll::Ready(match outcome {
             Ok(receipt) => Ok(receipt.ack_at(position - begin)),
             Err(e) => Err(ClientError::clone(&e)),
         })
@@ -353,7 +359,8 @@ mod tests {
         assert_eq!(
             PendingAck {
                 outcome: ticket.wait(),
-                position: 2
+                position: 2,
+                span: None,
             }
             .await
             .expect("stored")
@@ -370,6 +377,7 @@ mod tests {
         let message = |position| PendingAck {
             outcome: ticket.wait(),
             position,
+            span: None,
         };
         let all = tokio::spawn(ticket.wait());
         let last = tokio::spawn(message(7));
