@@ -167,7 +167,7 @@ test-openapi: $(if $(PROGRAM),,build-dev) ## Test the HTTP routes against their 
 	@deploy/build/deps.sh python
 	$(PYTEST) tests/external/openapi
 
-test-go: $(if $(PROGRAM),,build-dev) ## Generate Go stubs, and run the manual's Go program across a leader kill
+test-go: $(if $(PROGRAM),,build-dev) ## Test the Go library, also across a leader's kill and a region failover
 	@deploy/build/deps.sh python go
 	$(PYTEST) tests/external/go
 

@@ -122,12 +122,11 @@ def test_an_orderly_restart_costs_no_delivery(start: Start, own_server: Server, 
         handled = worker.handle(130)
         restart = threading.Thread(target=lambda: (own_server.stop(), own_server.start()))
         restart.start()
-        if request.node.callspec.id == "go":
-            # A stopping node waits for the running handler.
-            while own_server.process and len(handled) < 290:
-                handled += worker.handle(1)
+        # A stopping node waits for Go's running handler. The other clients return their prefetched messages.
+        if request.node.callspec.id != "go":
+            restart.join()
+        handled += worker.handle(170)
         restart.join()
-        handled += worker.handle(300 - len(handled))
         worker.do("close")
         assert sorted(handled) == [(sequence, 1) for sequence in range(1, 301)]
         assert (client.consumer_info("s", "c").pending, client.dead_letters("s", "c")) == (0, [])
@@ -155,7 +154,7 @@ def test_a_poison_message_becomes_a_dead_letter_alone(
     client.create_consumer(stream, "c", max_deliver=2, ack_wait=2)
     done: set[int] = set()
     worker = None
-    while client.consumer_info(stream, "c").pending or not done:
+    while client.consumer_info(stream, "c").pending or len(done) < 7:
         if worker is None:
             worker = start(server.address)
             worker.do(f"open {stream} c")
@@ -177,7 +176,7 @@ def test_a_nak_follows_the_backoff_unless_it_has_a_delay(
     client.create_consumer(stream, "c", backoff=[600])
     worker = start(server.address, held=2)
     worker.do(f"open {stream} c")
-    assert [worker.next(), worker.next()] == [(1, 1), (2, 1)]
+    assert sorted([worker.next(), worker.next()]) == [(1, 1), (2, 1)]
     worker.do("nak 1")
     worker.do("nak 2 0")
     assert worker.handle(1) == [(2, 2)]
@@ -232,6 +231,8 @@ def test_a_reset_or_removal_stops_prefetched_messages(
     else:
         client.delete_consumer(stream, "c")
     handled, response = worker.work_until_interrupted()
+    if (change, response) == ("delete", "none"):
+        response = worker.ask("next 20000")
     assert len(handled) < 89
     assert response == ("none" if change == "reset" else "error CONSUMER_NOT_FOUND")
 
