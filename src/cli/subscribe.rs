@@ -148,9 +148,9 @@ pub(super) fn freshness_note(fresh: &proto::Freshness) -> String {
         writer => format!("; this is a mirror, and {writer} may have newer messages"),
     };
     format!(
-        "shard {} on node #{}: up to sequence {}, {contact}{behind}{mirror}",
+        "shard {} on node {}: up to sequence {}, {contact}{behind}{mirror}",
         fresh.shard,
-        fresh.node_id,
+        Some(fresh.node_name.clone()).filter(|name| !name.is_empty()).unwrap_or_else(|| format!("#{}", fresh.node_id)),
         fresh.tail.saturating_sub(1)
     )
 }

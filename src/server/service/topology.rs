@@ -99,6 +99,7 @@ impl Topology {
                 .to_owned(),
             shard: access.place.index,
             node_id: node.get(),
+            node_name: self.broker.view().node_name(node),
             tail: access.positions().tail.get(),
             heard_ago_us: fresh.last_contact.map(micros),
             unapplied_entries: fresh.unapplied,
