@@ -59,7 +59,7 @@ OPTIONS ?=
 
 .PHONY: help deps env python build build-dev install dist dist-check demo demo-regions check lint tidy fix bench torture clean-data
 .PHONY: check-size baseline
-.PHONY: test test-all test-rest test-python test-console test-monitoring test-backup test-kafka test-dist test-kubernetes test-upgrade soak
+.PHONY: test test-all test-rest test-python test-console test-monitoring test-backup test-kafka test-stubs test-dist test-kubernetes test-upgrade soak
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
@@ -138,7 +138,7 @@ test: build-dev ## Run the quick tests of every layer; ONLY=text runs any tests 
 test-all: ## Run every test of CI, including those that need further tools
 test-rest: ## Run the tests that `make test` omits; SHARD=i/n runs one of n parts, also of test-all
 test-all test-rest: test-%: build-dev
-	@deploy/build/deps.sh python console curl go monitoring deb dist-test helm || echo 'The tests that need these tools will fail.'
+	@deploy/build/deps.sh python console curl go java monitoring deb dist-test buf helm || echo 'The tests that need these tools will fail.'
 	@$(RUN_TESTS) $(if $(SHARD),--shard=$(SHARD)) $(if $(filter 1,$(LINT)),--lint) $* $(ONLY)
 
 test-python: $(if $(PROGRAM),,build-dev) python ## Test the Python client, the NATS listener and the manual
@@ -170,6 +170,10 @@ test-openapi: $(if $(PROGRAM),,build-dev) ## Test the HTTP routes against their 
 test-go: $(if $(PROGRAM),,build-dev) ## Generate Go stubs, and run the manual's Go program across a leader kill
 	@deploy/build/deps.sh python go
 	$(PYTEST) tests/external/go
+
+test-stubs: $(if $(PROGRAM),,build-dev) ## Lint the protocol, and test its service configuration with grpc-java and grpcio
+	@deploy/build/deps.sh python java buf
+	$(PYTEST) tests/external/stubs
 
 test-dist: $(if $(PROGRAM),,build-dev) ## Build the packages, install them in temporary directories, and run the demo with them
 	@deploy/build/deps.sh python deb dist-test helm

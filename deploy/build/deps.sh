@@ -5,11 +5,11 @@
 #   deploy/build/deps.sh --env          prints the `export` lines that cargo needs after the task `build`, if any
 #   deploy/build/deps.sh --pip-wheel    runs the task `python`, and prints the path of a wheel of pip
 #
-# The tasks are build (the default), python, deb, console, monitoring, nats, curl, go, dist-test, install-test, network, helm,
-# kubernetes, cargo-deny and actionlint.
+# The tasks are build (the default), python, deb, console, monitoring, nats, curl, go, java, dist-test, install-test, network,
+# buf, helm, kubernetes, cargo-deny and actionlint.
 # On Debian and Ubuntu, --install installs the missing packages without starting their services. For build and python, root
 # installs them without that flag, and other users get libclang and pip in ~/.cache/mainstem. Debian lacks the programs of the
-# last four tasks, so those come from the PATH, or from conda-forge into ~/.cache/mainstem/TASK/bin. The task nats also downloads a
+# last five tasks, so those come from the PATH, or from conda-forge into ~/.cache/mainstem/TASK/bin. The task nats also downloads a
 # recent nats-server for the differential test, unless NATS_REFERENCE names one.
 set -euo pipefail
 
@@ -126,6 +126,7 @@ conda_create() {
 }
 
 libclang_from_conda() { conda_create libclang13 && libclang_in out/lib >/dev/null; }
+buf_from_conda() { conda_create buf=1; }
 helm_from_conda() { conda_create kubernetes-helm=4; }
 cargo-deny_from_conda() { conda_create cargo-deny=0.19; }
 actionlint_from_conda() { conda_create actionlint=1.7; }
@@ -166,6 +167,8 @@ has apt-get || install=''
 packages=()
 # `need COMMAND [PACKAGE]`
 need() { has "$1" || packages+=("${2:-$1}"); }
+# `need_jar NAME PACKAGE`
+need_jar() { [[ -f /usr/share/java/$1.jar ]] || packages+=("$2"); }
 
 unavailable=''
 # `need_download TASK COMMAND..`
@@ -213,6 +216,21 @@ for task in $tasks; do
         [[ -d /usr/share/gocode/src/google.golang.org/protobuf ]] || packages+=(golang-github-golang-protobuf-1-5-dev)
         [[ -d /usr/share/gocode/src/go.opentelemetry.io/otel ]] || packages+=(golang-opentelemetry-otel-dev)
         ;;
+    java)
+        need javac default-jdk-headless
+        need protoc protobuf-compiler
+        need grpc_java_plugin protobuf-compiler-grpc-java-plugin
+        [[ -f /usr/include/google/protobuf/field_mask.proto ]] || packages+=(libprotobuf-dev)
+        # libgrpc-java does not depend on the libraries that it needs.
+        need_jar grpc-api libgrpc-java
+        need_jar geronimo-annotation-1.3-spec libgeronimo-annotation-1.3-spec-java
+        need_jar gson libgoogle-gson-java
+        need_jar guava libguava-java
+        need_jar netty-codec-http2 libnetty-java
+        need_jar netty-tcnative libnetty-tcnative-java
+        need_jar perfmark-api libperfmark-java
+        need_jar protobuf libprotobuf-java
+        ;;
     monitoring)
         need prometheus
         need promtool prometheus
@@ -230,7 +248,7 @@ for task in $tasks; do
         [[ -e /usr/share/keyrings/debian-archive-keyring.gpg ]] || packages+=(debian-archive-keyring)
         ;;
     network) need ip iproute2 ;;
-    helm | cargo-deny | actionlint) need_download "$task" "$task" ;;
+    buf | helm | cargo-deny | actionlint) need_download "$task" "$task" ;;
     kubernetes)
         need openssl
         need_download kubernetes etcd kubectl kube-{apiserver,controller-manager,scheduler}

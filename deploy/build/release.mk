@@ -5,7 +5,7 @@
 VERSION := $(shell sed -n 's/^version = "\(.*\)"$$/\1/p' Cargo.toml)
 # Where deploy/build/deps.sh puts the programs that it downloads.
 DOWNLOADS := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mainstem
-TOOLS ?= build python deb console monitoring nats curl go dist-test network helm
+TOOLS ?= build python deb console monitoring nats curl go java dist-test network buf helm
 
 tools: ## Install the tools of every test on Debian, or only TOOLS="build python"; needs root or sudo
 	@deploy/build/deps.sh --install $(TOOLS)

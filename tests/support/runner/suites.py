@@ -14,6 +14,7 @@ NEED_TOOLS = [
     "tests/external/kafka",
     "tests/external/monitoring",
     "tests/external/openapi",
+    "tests/external/stubs",
 ]
 
 # `make test` compiles the unit tests of these crates, and these test programs.
