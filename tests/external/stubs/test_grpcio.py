@@ -6,8 +6,17 @@ import pytest
 from mainstem.v1.publish_pb2 import PublishRequest
 from mainstem.v1.publish_pb2_grpc import PublishServiceStub
 from mainstem.v1.types_pb2 import Message
-from servers import cli, until
+from servers import Server, cli, until
 from support import SERVICE_CONFIG, attempts
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    """Unlike the session's server, this one uses no CPU time during the Java tests."""
+    server = Server(tmp_path_factory.mktemp("server"))
+    server.start()
+    yield server
+    server.kill()
 
 
 @pytest.fixture

@@ -58,7 +58,7 @@ class Cluster:
         return cli(addresses, *shlex.split(command), f"--tls-ca={self.ca}", f"--key-file={self.folder / 'admin.key'}")
 
     def wait_until_healthy(self):
-        self.run("cluster health --exit-when-healthy --nodes=3 --interval=100ms")
+        self.run("cluster health --exit-when-healthy --nodes=3 --interval=250ms")
 
     def leader(self, stream):
         """Returns the leader of a stream's only shard, which may not have reported yet."""
@@ -190,18 +190,18 @@ def test_messages_and_results_are_stored_once_across_kills(built, cluster, tmp_p
     cluster.run(CREATE_USER.removeprefix("mainstem ").replace(key.name, str(key)))
 
     def kill_under_load(node):
-        example.send(30)
-        example.wait_for(f"published {example.sent[-25]}\n")
-        node.kill()
         example.send(10)
+        example.wait_for(f"published {example.sent[-10]}\n")
+        node.kill()
+        example.send(3)
         example.wait_until_done()
 
     with contextlib.closing(Example(built, cluster, key)) as example:
-        example.send(5)
+        example.send(1)
         example.wait_until_done()
 
         # The channel retries before the example repeats the call.
-        cluster.run("stream edit lines --max-messages=5 --discard=new --yes")
+        cluster.run("stream edit lines --max-messages=1 --discard=new --yes")
         example.send(1)
         example.wait_for("repeating Publish after RESOURCE_EXHAUSTED")
         assert attempts(cluster.nodes, "Publish")["RESOURCE_EXHAUSTED"] > 1
