@@ -150,7 +150,9 @@ pub(super) fn freshness_note(fresh: &proto::Freshness) -> String {
     format!(
         "shard {} on node {}: up to sequence {}, {contact}{behind}{mirror}",
         fresh.shard,
-        Some(fresh.node_name.clone()).filter(|name| !name.is_empty()).unwrap_or_else(|| format!("#{}", fresh.node_id)),
+        Some(fresh.node_name.clone())
+            .filter(|name| !name.is_empty())
+            .unwrap_or_else(|| format!("#{}", fresh.node_id)),
         fresh.tail.saturating_sub(1)
     )
 }

@@ -425,7 +425,7 @@ class ShardLeader(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., node_id: _Optional[int] = ..., address: _Optional[str] = ...) -> None: ...
 
 class Freshness(_message.Message):
-    __slots__ = ("shard", "node_id", "tail", "heard_ago_us", "unapplied_entries", "missing_bytes", "written_in")
+    __slots__ = ("shard", "node_id", "tail", "heard_ago_us", "unapplied_entries", "missing_bytes", "written_in", "node_name")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     TAIL_FIELD_NUMBER: _ClassVar[int]
@@ -433,6 +433,7 @@ class Freshness(_message.Message):
     UNAPPLIED_ENTRIES_FIELD_NUMBER: _ClassVar[int]
     MISSING_BYTES_FIELD_NUMBER: _ClassVar[int]
     WRITTEN_IN_FIELD_NUMBER: _ClassVar[int]
+    NODE_NAME_FIELD_NUMBER: _ClassVar[int]
     shard: int
     node_id: int
     tail: int
@@ -440,7 +441,8 @@ class Freshness(_message.Message):
     unapplied_entries: int
     missing_bytes: int
     written_in: str
-    def __init__(self, shard: _Optional[int] = ..., node_id: _Optional[int] = ..., tail: _Optional[int] = ..., heard_ago_us: _Optional[int] = ..., unapplied_entries: _Optional[int] = ..., missing_bytes: _Optional[int] = ..., written_in: _Optional[str] = ...) -> None: ...
+    node_name: str
+    def __init__(self, shard: _Optional[int] = ..., node_id: _Optional[int] = ..., tail: _Optional[int] = ..., heard_ago_us: _Optional[int] = ..., unapplied_entries: _Optional[int] = ..., missing_bytes: _Optional[int] = ..., written_in: _Optional[str] = ..., node_name: _Optional[str] = ...) -> None: ...
 
 class Header(_message.Message):
     __slots__ = ("name", "value")
