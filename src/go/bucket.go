@@ -99,7 +99,7 @@ func (b *Bucket) Keys(ctx context.Context, filter string) ([]string, error) {
 // Watch passes the current values of the matching keys to handle, and then their changes. caughtUp is set once the
 // current values are complete.
 //
-// Watch returns the first error of handle, a permanent [*Error], or the error of ctx. After the reason WATCH_EXPIRED,
+// Watch returns the first error of handle, a permanent [*Error], or the error of ctx. After [ErrPositionLost],
 // deletions may have been missed, so discard the values and watch again.
 func (b *Bucket) Watch(ctx context.Context, filter string, handle func(entries []Entry, caughtUp bool) error) error {
 	request := &pb.WatchKeysRequest{Namespace: b.namespace, Bucket: b.name, Filter: filter}

@@ -84,7 +84,9 @@ func TestErrorsHaveKinds(t *testing.T) {
 
 	ended, cancel := context.WithCancel(ctx)
 	cancel()
-	is(t, client.Tail(ended, stream, mainstem.TailOptions{}, nil), context.Canceled)
+	err = client.Tail(ended, stream, mainstem.TailOptions{}, nil)
+	equal(t, errors.Is(err, context.Canceled) && !errors.Is(err, mainstem.ErrUnavailable), true)
+	is(t, client.Tail(ctx, stream, mainstem.TailOptions{Cursor: []byte("?")}, nil), mainstem.ErrPositionLost)
 	client.Close()
 	_, err = client.Publish(ctx, mainstem.Message{Subject: stream})
 	equal(t, fmt.Sprint(err), "mainstem: the client is closed")
@@ -114,6 +116,45 @@ func TestStoppedWorkerKeepsItsAcksAndUsesNoAttempt(t *testing.T) {
 	equal(t, seen, []string{"1/1", "2/1", "3/1", "3/1", "4/1"})
 	dead := must(pb.NewConsumerServiceClient(client.Conn()).ListDeadLetters(ctx, &pb.ListDeadLettersRequest{Stream: stream, Name: "c"}))
 	equal(t, dead.Letters[0].Reason, "invalid \uFFFD")
+}
+
+func TestStoppingWorkerLeavesNewJobsToOthers(t *testing.T) {
+	client, stream := filled(t, 1)
+	limited, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	first, stopFirst := context.WithCancel(limited)
+	defer stopFirst()
+	check(client.Work(first, stream, "c", mainstem.WorkOptions{Concurrency: 4}, func(context.Context, *mainstem.Job) error {
+		stopFirst()
+		must(client.Publish(ctx, mainstem.Message{Subject: stream}))
+		second, stopSecond := context.WithCancel(limited)
+		defer stopSecond()
+		var attempt uint32
+		check(client.Work(second, stream, "c", mainstem.WorkOptions{}, func(_ context.Context, job *mainstem.Job) error {
+			attempt = job.Attempt
+			stopSecond()
+			return nil
+		}))
+		if attempt != 1 {
+			t.Errorf("the second worker got attempt %d", attempt)
+		}
+		return nil
+	}))
+}
+
+// An ack outside the session could release a key while its job is running.
+func TestKeyedJobHasNoEarlyOrLateAck(t *testing.T) {
+	client, stream := filled(t, 1)
+	check(client.EnsureConsumer(ctx, &pb.ConsumerSpec{Stream: stream, Name: "k", Sharing: pb.ConsumerSharing_CONSUMER_SHARING_KEYED}))
+	running, stop := context.WithCancel(ctx)
+	defer stop()
+	var confirmed error
+	check(client.Work(running, stream, "k", mainstem.WorkOptions{}, func(ctx context.Context, job *mainstem.Job) error {
+		confirmed = job.Confirm(ctx)
+		stop()
+		return nil
+	}))
+	equal(t, strings.Contains(fmt.Sprint(confirmed), "shared consumer"), true)
 }
 
 func TestTailReportsDeletedMessages(t *testing.T) {

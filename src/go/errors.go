@@ -1,6 +1,7 @@
 package mainstem
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"strings"
@@ -18,8 +19,10 @@ var (
 	ErrDenied = errors.New("mainstem: access denied")
 	// ErrConflict means that the condition of a write was not met.
 	ErrConflict = errors.New("mainstem: the condition was not met")
-	// ErrStreamFull means that the stream is at its limit, and rejects new messages.
+	// ErrStreamFull means that the stream or the subject is at its limit, and rejects new messages.
 	ErrStreamFull = errors.New("mainstem: the stream is full")
+	// ErrPositionLost means that a tail or a watch cannot continue, for example after a forced failover. Start it again.
+	ErrPositionLost = errors.New("mainstem: the position is no longer valid")
 	// ErrUnavailable means that the failure is temporary, but has outlasted the retries.
 	ErrUnavailable = errors.New("mainstem: unavailable")
 	// ErrOutcomeUnknown means that the call may have taken effect. Without it, the call has changed nothing.
@@ -74,9 +77,11 @@ func (e *Error) Is(kind error) bool {
 	case ErrConflict:
 		return e.Reason == "EXPECTATION_FAILED"
 	case ErrStreamFull:
-		return e.Reason == "STREAM_FULL"
+		return e.Reason == "STREAM_FULL" || e.Reason == "SUBJECT_FULL"
+	case ErrPositionLost:
+		return e.Reason == "BAD_CURSOR" || e.Reason == "WATCH_EXPIRED"
 	case ErrUnavailable:
-		return e.isRetryable
+		return e.isRetryable && e.cause != context.Canceled
 	case ErrOutcomeUnknown:
 		return e.mayHaveHappened
 	case ErrLockHeld:

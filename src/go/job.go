@@ -31,9 +31,10 @@ func (j *Job) ResultID(number int) string {
 }
 
 // Confirm acknowledges the job now, and waits until that is durable. Most handlers only need to return nil.
+// It needs a shared consumer with the ack policy `explicit`.
 func (j *Job) Confirm(ctx context.Context) error {
 	if j.token == "" {
-		return errors.New("mainstem: only a consumer with the ack policy `explicit` confirms single jobs")
+		return errors.New("mainstem: only a shared consumer with the ack policy `explicit` confirms single jobs")
 	}
 	return j.client.retry(ctx, call{isWrite: true}, func(ctx context.Context, at attempt) error {
 		stale, err := acknowledge(ctx, at, []string{j.token})

@@ -68,7 +68,7 @@ func (b *Bucket) acquire(ctx context.Context, key string, options LockOptions) (
 	request := &pb.AcquireLockRequest{
 		Namespace: b.namespace, Bucket: b.name, Key: key, LeaseUs: micros(options.Lease), RequestId: newID(),
 	}
-	poll, started := call{}, time.Now()
+	poll, started := call{isWrite: true}, time.Now()
 	if !options.NoWait {
 		poll.wait = lockWait
 	}
@@ -104,7 +104,7 @@ func (l *lock) keep(ctx context.Context) bool {
 		inTime, cancel := context.WithTimeout(ctx, l.safeTime()-age(l.renewedAt))
 		err := l.bucket.client.retry(inTime, call{timeout: l.lease / 5}, renew)
 		cancel()
-		if age(l.renewedAt) >= l.safeTime() || (err != nil && !errors.Is(err, ErrUnavailable)) {
+		if age(l.renewedAt) >= l.safeTime() || (err != nil && ctx.Err() == nil && !errors.Is(err, ErrUnavailable)) {
 			return true
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"time"
 
 	pb "mainstem/v1"
 )
@@ -12,8 +13,10 @@ import (
 type TailOptions struct {
 	// Filters are subjects, which can have the wildcards * and >. A message must match one of them.
 	Filters []string
-	// Cursor continues after the [Page] that had it. If it is set, FromNow has no effect.
+	// Cursor continues after the [Page] that had it. It takes precedence over Since and FromNow.
 	Cursor []byte
+	// Since skips the messages that were stored before this time.
+	Since time.Time
 	// FromNow skips the messages that are already stored.
 	FromNow bool
 	// StopAtEnd returns after the messages that are already stored.
@@ -48,6 +51,8 @@ func (c *Client) Tail(ctx context.Context, stream string, options TailOptions, h
 	request := &pb.TailRequest{Namespace: c.config.Namespace, Stream: stream, Filters: options.Filters, StopAtTail: options.StopAtEnd}
 	if len(options.Cursor) > 0 {
 		request.Start = startAt(options.Cursor)
+	} else if !options.Since.IsZero() {
+		request.Start = &pb.StartPosition{At: &pb.StartPosition_TimeUs{TimeUs: uint64(options.Since.UnixMicro())}}
 	} else if options.FromNow {
 		request.Start = &pb.StartPosition{At: &pb.StartPosition_New{New: &pb.New{}}}
 	}

@@ -9,6 +9,9 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	pb "mainstem/v1"
 )
 
@@ -22,13 +25,14 @@ const (
 // Handler processes a job. Returning nil acknowledges it. After an error, the job is retried after the consumer's
 // backoff, or after a second; see also [RetryAfter] and [DeadLetter].
 //
-// The context ends when the worker stops or loses its connection. An error is then not reported.
+// The context ends when the worker stops or loses its connection. The handler should then return soon, because its job
+// may be running elsewhere, and the worker takes no new job until it has returned.
 type Handler func(ctx context.Context, job *Job) error
 
 // WorkOptions has the settings of [Client.Work].
 type WorkOptions struct {
 	// Concurrency is the number of handlers that run at a time, at most 256. Zero means one.
-	// Two jobs with the same key of a keyed consumer never run together.
+	// A worker never runs two jobs with the same key of a keyed consumer together.
 	Concurrency uint32
 }
 
@@ -45,6 +49,10 @@ func (c *Client) Work(ctx context.Context, stream, consumer string, options Work
 	if ctx.Err() == nil {
 		return err
 	}
+	if w.isAckAtRisk {
+		lost := status.New(codes.Unavailable, "the connection failed before the last acks were confirmed")
+		return &Error{status: lost, mayHaveHappened: true}
+	}
 	if len(w.unconfirmed) == 0 {
 		return nil
 	}
@@ -60,6 +68,10 @@ type worker struct {
 	mutex  sync.Mutex
 	// unconfirmed has the tokens of the latest finished jobs. Only the orderly end of a session confirms their acks.
 	unconfirmed []string
+	// isAckAtRisk is set if a finished job of the last session has no token.
+	isAckAtRisk bool
+	// isClosed is set while the worker waits for the end of a session in which it may send nothing more.
+	isClosed bool
 }
 
 // confirm repeats the acks that a failed session may have lost.
@@ -90,13 +102,14 @@ func (w *worker) session(ctx context.Context, at attempt) error {
 	}
 	// If Send fails, Recv returns the reason.
 	_ = stream.Send(&pb.WorkRequest{Open: w.open})
+	w.isAckAtRisk = false
 
 	active, deactivate := context.WithCancel(ctx)
 	defer deactivate()
 	jobs, ended := make(chan *pb.Job), make(chan error, 1)
 	go func() {
 		defer deactivate()
-		ended <- receive(active, stream, jobs)
+		ended <- w.receive(active, stream, jobs)
 	}()
 	var handlers sync.WaitGroup
 	for active.Err() == nil {
@@ -110,19 +123,27 @@ func (w *worker) session(ctx context.Context, at attempt) error {
 		case <-active.Done():
 		}
 	}
+	warning := time.AfterFunc(time.Second, func() {
+		w.client.config.Logf("the session of consumer %s is ending, and waits for its running handlers", w.open.Consumer)
+	})
 	handlers.Wait()
+	warning.Stop()
 
+	w.mutex.Lock()
 	_ = stream.CloseSend()
+	w.isClosed = true
+	w.mutex.Unlock()
+	defer func() { w.isClosed = false }()
 	defer time.AfterFunc(stopTimeout, hangUp).Stop()
 	if err = <-ended; err == io.EOF && ctx.Err() != nil {
-		w.unconfirmed = nil
+		w.unconfirmed, w.isAckAtRisk = nil, false
 		return nil
 	}
 	return err
 }
 
-// receive reads until the call ends. It discards the jobs that arrive after ctx has ended.
-func receive(ctx context.Context, stream pb.DecodedService_WorkClient, jobs chan<- *pb.Job) error {
+// receive reads until the call ends. It returns the jobs that arrive after ctx has ended.
+func (w *worker) receive(ctx context.Context, stream pb.DecodedService_WorkClient, jobs chan<- *pb.Job) error {
 	for {
 		job, err := stream.Recv()
 		if err != nil {
@@ -131,12 +152,23 @@ func receive(ctx context.Context, stream pb.DecodedService_WorkClient, jobs chan
 		select {
 		case jobs <- job:
 		case <-ctx.Done():
+			w.giveBack(stream, job)
 		}
+	}
+}
+
+// giveBack frees a job for other workers, without using up an attempt.
+func (w *worker) giveBack(stream pb.DecodedService_WorkClient, job *pb.Job) {
+	w.mutex.Lock()
+	defer w.mutex.Unlock()
+	if why := "the worker has stopped"; !w.isClosed {
+		_ = stream.Send(&pb.WorkRequest{Result: &pb.JobResult{Id: job.Id, Error: &why, Stopping: true}})
 	}
 }
 
 func (w *worker) run(ctx context.Context, stream pb.DecodedService_WorkClient, received *pb.Job) {
 	if ctx.Err() != nil {
+		w.giveBack(stream, received)
 		return
 	}
 	job := &Job{decode(received.Message), w.open.Stream, w.open.Consumer, received.Attempt, w.client, received.AckToken}
@@ -148,6 +180,7 @@ func (w *worker) run(ctx context.Context, stream pb.DecodedService_WorkClient, r
 	end(err)
 	result := resultOf(received.Id, err)
 	if err != nil && ctx.Err() != nil && !result.Dead {
+		w.giveBack(stream, received)
 		return
 	}
 	if err != nil {
@@ -155,7 +188,9 @@ func (w *worker) run(ctx context.Context, stream pb.DecodedService_WorkClient, r
 	}
 	w.mutex.Lock()
 	defer w.mutex.Unlock()
-	if err == nil && received.AckToken != "" {
+	if err == nil && received.AckToken == "" {
+		w.isAckAtRisk = true
+	} else if err == nil {
 		if w.unconfirmed = append(w.unconfirmed, received.AckToken); len(w.unconfirmed) > unconfirmedMax {
 			w.unconfirmed = w.unconfirmed[1:]
 		}

@@ -17,7 +17,7 @@ const DEPTH_MAX: usize = 32;
 ///
 /// Fields have their names if the payload is of `known_type`, and otherwise their numbers.
 pub fn to_json(payload: &[u8], known_type: Option<&MessageType>) -> Option<String> {
-    if payload.is_empty() || payload.len() > PAYLOAD_BYTES_MAX {
+    if payload.len() > PAYLOAD_BYTES_MAX {
         return None;
     }
     known_type

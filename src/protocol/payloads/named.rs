@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 use std::path::Path;
 
+use prost::Message as _;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::ser::{Formatter, Serializer};
 
@@ -52,26 +53,48 @@ impl DescriptorSet {
 }
 
 impl MessageType {
-    /// Returns `None` if the payload is not of this type, or exceeds a limit.
+    /// Returns `None` if the payload is not of this type.
+    ///
+    /// A field that the type lacks, or that has no JSON form, such as an `Any` of an unknown type, follows by number.
     pub(super) fn to_json(&self, payload: &[u8]) -> Option<String> {
-        let message = DynamicMessage::decode(self.0.clone(), payload).ok()?;
-        let mut unknown = Vec::new();
-        message.unknown_fields().for_each(|field| field.encode(&mut unknown));
-        if !unknown.is_empty() && (is_text(payload) || message.fields().next().is_none()) {
+        let mut message = DynamicMessage::decode(self.0.clone(), payload).ok()?;
+        let mut others = Vec::new();
+        message.unknown_fields().for_each(|field| field.encode(&mut others));
+        if !others.is_empty() && (is_text(payload) || others.len() == payload.len()) {
             return None;
         }
-        let mut output = Output(Vec::new());
-        let options = SerializeOptions::new().use_proto_field_name(true);
-        let mut serializer = Serializer::with_formatter(&mut output, Depth(0));
-        message.serialize_with_options(&mut serializer, &options).ok()?;
-        let named = String::from_utf8(output.0).ok()?;
-        if unknown.is_empty() {
+        let named = serialize(&message).or_else(|| {
+            others.extend(take_unprintable(&mut message));
+            serialize(&message)
+        })?;
+        if others.is_empty() {
             return Some(named);
         }
-        // The publisher may have a newer schema, so its additional fields follow by number.
-        let numbered = numbered::message(&unknown, 0)?;
-        Some(format!("{},{}", named.strip_suffix('}')?, numbered.strip_prefix('{')?))
+        let (numbered, separator) = (numbered::message(&others, 0)?, if named == "{}" { "" } else { "," });
+        Some([named.strip_suffix('}')?, numbered.strip_prefix('{')?].join(separator))
     }
+}
+
+/// Removes the fields that cannot be serialized, and returns their encoding.
+fn take_unprintable(message: &mut DynamicMessage) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    for (field, value) in Vec::from_iter(message.take_fields()) {
+        let mut alone = DynamicMessage::new(field.parent_message().clone());
+        alone.set_field(&field, value.clone());
+        match serialize(&alone) {
+            Some(_) => message.set_field(&field, value),
+            None => encoded.extend(alone.encode_to_vec()),
+        }
+    }
+    encoded
+}
+
+fn serialize(message: &DynamicMessage) -> Option<String> {
+    let mut output = Output(Vec::new());
+    let options = SerializeOptions::new().use_proto_field_name(true);
+    let mut serializer = Serializer::with_formatter(&mut output, Depth(0));
+    message.serialize_with_options(&mut serializer, &options).ok()?;
+    String::from_utf8(output.0).ok()
 }
 
 /// A buffer with a limit on its size.

@@ -41,8 +41,7 @@ fn other_payloads_are_not_decoded() {
     let too_large = field(1, &vec![0; PAYLOAD_BYTES_MAX]);
     let known = well_known("google.protobuf.Duration").unwrap();
     for payload in [
-        &b""[..],
-        b"hi",
+        &b"hi"[..],
         b"{\"a\": 1}",
         b"\nline",
         b"\x89PNG\r\n\x1a\n",
@@ -60,6 +59,9 @@ fn a_type_adds_names_and_hides_no_field() {
     assert_eq!(shown(b"\x0a\x01a\x10\x02"), r#"{"name":"a","number":2}"#);
     assert_eq!(shown(b"\x0a\x01a\x48\x02"), r#"{"name":"a","9":2}"#);
     assert_eq!(shown(b"\x08\x01"), r#"{"1":1}"#);
+    assert_eq!((shown(b""), to_json(b"", None)), ("{}".to_owned(), None));
+    let with_unknown_any = [field(1, b"a"), field(3, &field(2, &field(1, b"x/Unknown")))].concat();
+    assert_eq!(shown(&with_unknown_any), r#"{"name":"a","3":{"2":{"1":"x/Unknown"}}}"#);
     assert!(
         well_known("EnumValue")
             .unwrap_err()

@@ -17,7 +17,7 @@ from mainstem.v1 import read_pb2 as mainstem_dot_v1_dot_read__pb2
 from mainstem.v1 import types_pb2 as mainstem_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mainstem/v1/decoded.proto\x12\x0bmainstem.v1\x1a\x1amainstem/v1/consumer.proto\x1a\x16mainstem/v1/read.proto\x1a\x17mainstem/v1/types.proto\"Z\n\x0bWorkRequest\x12#\n\x04open\x18\x01 \x01(\x0b\x32\x15.mainstem.v1.WorkOpen\x12&\n\x06result\x18\x02 \x01(\x0b\x32\x16.mainstem.v1.JobResult\"d\n\x08WorkOpen\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06stream\x18\x02 \x01(\t\x12\x10\n\x08\x63onsumer\x18\x03 \x01(\t\x12\x13\n\x0b\x63oncurrency\x18\x04 \x01(\r\x12\x0e\n\x06\x63lient\x18\x05 \x01(\t\"b\n\x03Job\x12\n\n\x02id\x18\x01 \x01(\x04\x12+\n\x07message\x18\x02 \x01(\x0b\x32\x1a.mainstem.v1.StoredMessage\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x11\n\tack_token\x18\x04 \x01(\t\"s\n\tJobResult\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x12\n\x05\x65rror\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x0c\n\x04\x64\x65\x61\x64\x18\x03 \x01(\x08\x12\x1b\n\x0eretry_after_us\x18\x04 \x01(\x04H\x01\x88\x01\x01\x42\x08\n\x06_errorB\x11\n\x0f_retry_after_us\"\xe8\x01\n\x0bTailRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06stream\x18\x02 \x01(\t\x12\x0e\n\x06shards\x18\x03 \x03(\r\x12)\n\x05start\x18\x04 \x01(\x0b\x32\x1a.mainstem.v1.StartPosition\x12\x0f\n\x07\x66ilters\x18\x05 \x03(\t\x12\x14\n\x0cstop_at_tail\x18\x06 \x01(\x08\x12-\n\x0b\x63onsistency\x18\x07 \x01(\x0e\x32\x18.mainstem.v1.Consistency\x12%\n\x05watch\x18\x08 \x01(\x0b\x32\x16.mainstem.v1.ReadWatch\"\xb3\x01\n\x0cTailResponse\x12,\n\x08messages\x18\x01 \x03(\x0b\x32\x1a.mainstem.v1.StoredMessage\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\x0c\x12\x11\n\tcaught_up\x18\x03 \x01(\x08\x12)\n\ttruncated\x18\x04 \x01(\x0b\x32\x16.mainstem.v1.Truncated\x12\'\n\x06opened\x18\x05 \x01(\x0b\x32\x17.mainstem.v1.ReadOpened\"\xe4\x01\n\x16\x44\x65\x63odedConsumeResponse\x12)\n\ndeliveries\x18\x01 \x03(\x0b\x32\x15.mainstem.v1.Delivery\x12\x0c\n\x04keys\x18\x02 \x03(\r\x12\x0e\n\x06\x61ge_us\x18\x03 \x01(\x04\x12*\n\x06opened\x18\x04 \x01(\x0b\x32\x1a.mainstem.v1.ConsumeOpened\x12(\n\x05\x61\x63ked\x18\x05 \x01(\x0b\x32\x19.mainstem.v1.ConsumeAcked\x12+\n\x07go_away\x18\x06 \x01(\x0b\x32\x1a.mainstem.v1.ConsumeGoAway2\xe6\x01\n\x0e\x44\x65\x63odedService\x12=\n\x04Tail\x12\x18.mainstem.v1.TailRequest\x1a\x19.mainstem.v1.TailResponse0\x01\x12]\n\x0e\x43onsumeSession\x12\".mainstem.v1.ConsumeSessionRequest\x1a#.mainstem.v1.DecodedConsumeResponse(\x01\x30\x01\x12\x36\n\x04Work\x12\x18.mainstem.v1.WorkRequest\x1a\x10.mainstem.v1.Job(\x01\x30\x01\x42G\n\x0f\x64\x65v.mainstem.v1B\x0c\x44\x65\x63odedProtoP\x01Z\x16mainstem/v1;mainstemv1\xaa\x02\x0bMainstem.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mainstem/v1/decoded.proto\x12\x0bmainstem.v1\x1a\x1amainstem/v1/consumer.proto\x1a\x16mainstem/v1/read.proto\x1a\x17mainstem/v1/types.proto\"Z\n\x0bWorkRequest\x12#\n\x04open\x18\x01 \x01(\x0b\x32\x15.mainstem.v1.WorkOpen\x12&\n\x06result\x18\x02 \x01(\x0b\x32\x16.mainstem.v1.JobResult\"d\n\x08WorkOpen\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06stream\x18\x02 \x01(\t\x12\x10\n\x08\x63onsumer\x18\x03 \x01(\t\x12\x13\n\x0b\x63oncurrency\x18\x04 \x01(\r\x12\x0e\n\x06\x63lient\x18\x05 \x01(\t\"b\n\x03Job\x12\n\n\x02id\x18\x01 \x01(\x04\x12+\n\x07message\x18\x02 \x01(\x0b\x32\x1a.mainstem.v1.StoredMessage\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x11\n\tack_token\x18\x04 \x01(\t\"\x85\x01\n\tJobResult\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x12\n\x05\x65rror\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x0c\n\x04\x64\x65\x61\x64\x18\x03 \x01(\x08\x12\x1b\n\x0eretry_after_us\x18\x04 \x01(\x04H\x01\x88\x01\x01\x12\x10\n\x08stopping\x18\x05 \x01(\x08\x42\x08\n\x06_errorB\x11\n\x0f_retry_after_us\"\xe8\x01\n\x0bTailRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0e\n\x06stream\x18\x02 \x01(\t\x12\x0e\n\x06shards\x18\x03 \x03(\r\x12)\n\x05start\x18\x04 \x01(\x0b\x32\x1a.mainstem.v1.StartPosition\x12\x0f\n\x07\x66ilters\x18\x05 \x03(\t\x12\x14\n\x0cstop_at_tail\x18\x06 \x01(\x08\x12-\n\x0b\x63onsistency\x18\x07 \x01(\x0e\x32\x18.mainstem.v1.Consistency\x12%\n\x05watch\x18\x08 \x01(\x0b\x32\x16.mainstem.v1.ReadWatch\"\xb3\x01\n\x0cTailResponse\x12,\n\x08messages\x18\x01 \x03(\x0b\x32\x1a.mainstem.v1.StoredMessage\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\x0c\x12\x11\n\tcaught_up\x18\x03 \x01(\x08\x12)\n\ttruncated\x18\x04 \x01(\x0b\x32\x16.mainstem.v1.Truncated\x12\'\n\x06opened\x18\x05 \x01(\x0b\x32\x17.mainstem.v1.ReadOpened\"\xe4\x01\n\x16\x44\x65\x63odedConsumeResponse\x12)\n\ndeliveries\x18\x01 \x03(\x0b\x32\x15.mainstem.v1.Delivery\x12\x0c\n\x04keys\x18\x02 \x03(\r\x12\x0e\n\x06\x61ge_us\x18\x03 \x01(\x04\x12*\n\x06opened\x18\x04 \x01(\x0b\x32\x1a.mainstem.v1.ConsumeOpened\x12(\n\x05\x61\x63ked\x18\x05 \x01(\x0b\x32\x19.mainstem.v1.ConsumeAcked\x12+\n\x07go_away\x18\x06 \x01(\x0b\x32\x1a.mainstem.v1.ConsumeGoAway2\xe6\x01\n\x0e\x44\x65\x63odedService\x12=\n\x04Tail\x12\x18.mainstem.v1.TailRequest\x1a\x19.mainstem.v1.TailResponse0\x01\x12]\n\x0e\x43onsumeSession\x12\".mainstem.v1.ConsumeSessionRequest\x1a#.mainstem.v1.DecodedConsumeResponse(\x01\x30\x01\x12\x36\n\x04Work\x12\x18.mainstem.v1.WorkRequest\x1a\x10.mainstem.v1.Job(\x01\x30\x01\x42G\n\x0f\x64\x65v.mainstem.v1B\x0c\x44\x65\x63odedProtoP\x01Z\x16mainstem/v1;mainstemv1\xaa\x02\x0bMainstem.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -31,14 +31,14 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_WORKOPEN']._serialized_end=311
   _globals['_JOB']._serialized_start=313
   _globals['_JOB']._serialized_end=411
-  _globals['_JOBRESULT']._serialized_start=413
-  _globals['_JOBRESULT']._serialized_end=528
-  _globals['_TAILREQUEST']._serialized_start=531
-  _globals['_TAILREQUEST']._serialized_end=763
-  _globals['_TAILRESPONSE']._serialized_start=766
-  _globals['_TAILRESPONSE']._serialized_end=945
-  _globals['_DECODEDCONSUMERESPONSE']._serialized_start=948
-  _globals['_DECODEDCONSUMERESPONSE']._serialized_end=1176
-  _globals['_DECODEDSERVICE']._serialized_start=1179
-  _globals['_DECODEDSERVICE']._serialized_end=1409
+  _globals['_JOBRESULT']._serialized_start=414
+  _globals['_JOBRESULT']._serialized_end=547
+  _globals['_TAILREQUEST']._serialized_start=550
+  _globals['_TAILREQUEST']._serialized_end=782
+  _globals['_TAILRESPONSE']._serialized_start=785
+  _globals['_TAILRESPONSE']._serialized_end=964
+  _globals['_DECODEDCONSUMERESPONSE']._serialized_start=967
+  _globals['_DECODEDCONSUMERESPONSE']._serialized_end=1195
+  _globals['_DECODEDSERVICE']._serialized_start=1198
+  _globals['_DECODEDSERVICE']._serialized_end=1428
 # @@protoc_insertion_point(module_scope)

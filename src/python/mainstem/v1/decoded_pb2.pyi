@@ -43,16 +43,18 @@ class Job(_message.Message):
     def __init__(self, id: _Optional[int] = ..., message: _Optional[_Union[_types_pb2.StoredMessage, _Mapping]] = ..., attempt: _Optional[int] = ..., ack_token: _Optional[str] = ...) -> None: ...
 
 class JobResult(_message.Message):
-    __slots__ = ("id", "error", "dead", "retry_after_us")
+    __slots__ = ("id", "error", "dead", "retry_after_us", "stopping")
     ID_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     DEAD_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_US_FIELD_NUMBER: _ClassVar[int]
+    STOPPING_FIELD_NUMBER: _ClassVar[int]
     id: int
     error: str
     dead: bool
     retry_after_us: int
-    def __init__(self, id: _Optional[int] = ..., error: _Optional[str] = ..., dead: bool = ..., retry_after_us: _Optional[int] = ...) -> None: ...
+    stopping: bool
+    def __init__(self, id: _Optional[int] = ..., error: _Optional[str] = ..., dead: bool = ..., retry_after_us: _Optional[int] = ..., stopping: bool = ...) -> None: ...
 
 class TailRequest(_message.Message):
     __slots__ = ("namespace", "stream", "shards", "start", "filters", "stop_at_tail", "consistency", "watch")

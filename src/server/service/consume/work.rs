@@ -93,10 +93,13 @@ async fn run<E: From<ServiceError> + 'static>(
         let opened = responses.try_next().await?.and_then(|first| first.opened);
         let opened = opened.ok_or_else(ServiceError::stopping)?;
         let spec = opened.consumer.as_ref().and_then(|consumer| consumer.spec.as_ref());
-        // `Settle` would make an ack cumulative under the policy `all`.
-        let is_explicit = spec.is_some_and(|spec| !matches!(spec.ack(), AckPolicy::All | AckPolicy::None));
+        // `Settle` would make an ack cumulative under the policy `all`, and could release a key whose job runs elsewhere.
+        let has_tokens = spec.is_some_and(|spec| {
+            !matches!(spec.ack(), AckPolicy::All | AckPolicy::None)
+                && !matches!(spec.sharing(), ConsumerSharing::Keyed | ConsumerSharing::Exclusive)
+        });
         let names = (&*open.namespace, &*open.stream, &*open.consumer);
-        worker.tokens = Some(TokenIssuer::new(names, &opened.resume_token, 0)?).filter(|_| is_explicit);
+        worker.tokens = Some(TokenIssuer::new(names, &opened.resume_token, 0)?).filter(|_| has_tokens);
         worker.resume(opened).await;
         worker
             .serve(open.concurrency.max(1) as usize, &mut input, responses, output)
@@ -120,6 +123,8 @@ struct Worker {
     last_frame: u64,
     /// The number of the last frame that is durable.
     confirmed: u64,
+    /// Whether the client only finishes its running jobs.
+    is_stopping: bool,
     /// Whether the client has closed its side.
     is_closed: bool,
 }
@@ -185,7 +190,8 @@ impl Worker {
                 .min(credit_max)
                 .saturating_sub(credit);
             // A voided job no longer holds its key.
-            if more > 0 && self.unconfirmed.len() < UNCONFIRMED_MAX && self.open.values().all(Option::is_some) {
+            let holds_all_keys = self.open.values().all(Option::is_some);
+            if more > 0 && holds_all_keys && !self.is_stopping && self.unconfirmed.len() < UNCONFIRMED_MAX {
                 credit += more;
                 let messages = more as u64;
                 self.send(Frame::Credit(v1::ReadCredit { messages, bytes: 0 })).await;
@@ -263,17 +269,19 @@ impl Worker {
                 result.id
             ))
         };
-        if result.retry_after_us.is_some() && result.error.is_none() {
-            return Err(bad_request(
-                "a result with `retry_after_us` needs an `error`".to_owned(),
-            ));
+        if (result.retry_after_us.is_some() || result.stopping) && result.error.is_none() {
+            let why = "a result with `retry_after_us` or `stopping` needs an `error`";
+            return Err(bad_request(why.to_owned()));
         }
+        self.is_stopping |= result.stopping;
         let Some(mut ack) = self.open.remove(&result.id).ok_or_else(unknown)? else {
             return Ok(());
         };
         ack.reason = result.error().chars().take(DEAD_REASON_BYTES_MAX).collect();
         if result.dead {
             ack.set_kind(AckKind::Dead);
+        } else if result.stopping {
+            ack.set_kind(AckKind::Unused);
         } else if result.error.is_none() {
             (ack.kind, ack.session) = (AckKind::Done.into(), NO_SESSION);
         } else {
