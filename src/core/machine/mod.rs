@@ -17,7 +17,7 @@ pub mod placement;
 pub mod port;
 pub mod shard;
 
-pub use consumer::{AckTimes, Claimed, Consumed, ConsumerStatus, DEAD_LETTERS_SHOWN, dead_letters_of};
+pub use consumer::{AckTimes, Claimed, Consumed, ConsumerStatus, DEAD_LETTERS_SHOWN, DeadLetterPage};
 pub use filter_index::FilterIndex;
 pub use group::{GroupMachine, GroupOutcome, is_adoptable, waits_for};
 pub use meta::{LOST, MetaMachine, MetaOutcome, MetaRejection};

@@ -10,6 +10,7 @@ mod advisories;
 mod calls;
 mod checkpoint;
 mod claim;
+mod dead_letters;
 mod deferred;
 mod edit;
 mod hidden;
@@ -28,6 +29,8 @@ mod undo;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+
+pub use dead_letters::DeadLetterPage;
 
 use prost::Message;
 use xxhash_rust::xxh3::Xxh3;
@@ -115,15 +118,6 @@ pub struct Consumed {
     pub times: AckTimes,
     /// The consumer's revision when the command was applied.
     pub revision: u64,
-}
-
-/// Returns the first dead letters at or after sequence `from`, given a consumer's stored records.
-pub fn dead_letters_of<'a>(
-    id: u64,
-    records: impl IntoIterator<Item = (u64, &'a [u8])>,
-    from: u64,
-) -> Result<Vec<Claimed>, LoadError> {
-    Ok(ConsumerState::load(id, records)?.dead_letters_from(from))
 }
 
 /// The messages that a consumer stopped needing while one log entry was applied. The shard may delete them, depending
@@ -447,19 +441,7 @@ impl ConsumerState {
     }
 
     fn refresh_dead_letters(&mut self) {
-        self.dead_letters = Arc::new(self.dead_letters_from(0));
-    }
-
-    /// Returns the first dead letters at or after sequence `from`.
-    pub fn dead_letters_from(&self, from: u64) -> Vec<Claimed> {
-        let runs = self.runs.before(from).into_iter().chain(self.runs.from(from));
-        let dead = runs.filter(|(_, run)| run.state == RunState::Dead);
-        let letters = dead.take(DEAD_LETTERS_SHOWN).map(|(first, run)| Claimed {
-            first: Sequence::new(first),
-            count: run.count,
-            attempt: run.attempt,
-        });
-        letters.collect()
+        self.dead_letters = Arc::new(dead_letters::of(&self.runs).take(DEAD_LETTERS_SHOWN).collect());
     }
 
     /// Returns the parts of `range` that this consumer no longer needs, because they were acknowledged or skipped.

@@ -11,7 +11,7 @@ use crate::model::limits::DEAD_REASONS_MAX;
 
 /// This bit is set in the number of each consumer storage record that holds a dead letter reason. The other bits of the
 /// record number are the message's sequence.
-const REASON_PART_BIT: u64 = 1 << 63;
+pub(super) const REASON_PART_BIT: u64 = 1 << 63;
 
 /// Dead letter reasons by sequence.
 pub type DeadLetterReasons = Arc<BTreeMap<u64, Arc<str>>>;

@@ -1,7 +1,7 @@
 //! Reads a consumer's dead letters from storage. The shard's leader keeps only some of them in memory.
 
 use crate::base::blocking::run_blocking;
-use crate::machine::{Claimed, DEAD_LETTERS_SHOWN, dead_letters_of};
+use crate::machine::{Claimed, DEAD_LETTERS_SHOWN, DeadLetterPage};
 use crate::raft::transport::CallFailure;
 use crate::raft::{Groups, ShardHandle};
 use crate::wire::internal as pb;
@@ -23,10 +23,13 @@ pub(super) async fn load(
     };
     let (state, shard, from) = (groups.state().clone(), shared.shard, look.dead_from);
     let read = run_blocking(move || {
-        let id = status.consumer.id;
-        let parts = state.consumer(shard, id).map_err(|error| error.to_string())?;
-        let parts = parts.iter().map(|(part, record)| (*part, record.as_ref()));
-        dead_letters_of(id, parts, from).map_err(|error| error.to_string())
+        let (mut page, mut needs_more) = (DeadLetterPage::new(from), Ok(true));
+        let scanned = state.consumer_from(shard, status.consumer.id, page.first_part(), |part, record| {
+            needs_more = page.push(part, record);
+            matches!(needs_more, Ok(true))
+        });
+        scanned.map_err(|error| error.to_string())?;
+        needs_more.map(|_| page.letters).map_err(|error| error.to_string())
     });
     let letters = read
         .await

@@ -315,13 +315,28 @@ impl StateDb {
     /// Returns the records of one consumer, keyed by part.
     pub fn consumer(&self, shard: ShardId, consumer: u64) -> Result<Vec<(u64, Bytes)>, StorageError> {
         let mut out = Vec::new();
-        self.scan(keys::parts_of_consumer(shard, consumer), |key, payload| {
-            if let Some(Key::Consumer(_, _, part)) = Key::decode(key) {
-                out.push((part, Bytes::copy_from_slice(payload)));
-            }
-            Ok(true)
+        self.consumer_from(shard, consumer, 0, |part, record| {
+            out.push((part, Bytes::copy_from_slice(record)));
+            true
         })?;
         Ok(out)
+    }
+
+    /// Calls `each` with a consumer's records from the part `first` on, until it returns `false`.
+    pub fn consumer_from(
+        &self,
+        shard: ShardId,
+        consumer: u64,
+        first: u64,
+        mut each: impl FnMut(u64, &[u8]) -> bool,
+    ) -> Result<(), StorageError> {
+        let (_, to) = keys::parts_of_consumer(shard, consumer);
+        self.scan((Key::Consumer(shard, consumer, first).encode(), to), |key, payload| {
+            let Some(Key::Consumer(_, _, part)) = Key::decode(key) else {
+                return Ok(true);
+            };
+            Ok(each(part, payload))
+        })
     }
 
     /// Returns a shard's retained blocks of message IDs, in order.
