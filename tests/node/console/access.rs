@@ -72,10 +72,16 @@ async fn call(web: &Web, route: &Route, query: &str) -> Reply {
         ("start", "end"),
         ("confirm", name),
     ];
+    let message = [("shard", "0"), ("sequence", "1")];
     match route.verb {
+        Verb::Post if settles_a_message(route) => web.post(&path, &message).await,
         Verb::Get => web.get(&path).await,
         Verb::Post => web.submit(&path, &form).await,
     }
+}
+
+fn settles_a_message(route: &Route) -> bool {
+    route.path.ends_with("/retry") || route.path.ends_with("/skip")
 }
 
 /// Fails if a reply contains a secret that was not part of the request's own path.
@@ -230,8 +236,8 @@ async fn every_route_enforces_the_callers_rights() {
     for route in others {
         let reply = call(&administrator, route, "").await;
         let expected = if route.verb == Verb::Post { 303 } else { 200 };
-        // The request names no connected client.
-        let expected = if route.path == "/clients/disconnect" {
+        // The request names no connected client, and no pending message.
+        let expected = if route.path == "/clients/disconnect" || settles_a_message(route) {
             404
         } else {
             expected
