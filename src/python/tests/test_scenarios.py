@@ -13,8 +13,8 @@ A worker program reads one command per line from stdin, and writes one response 
 Any command may respond with `error REASON`. MAINSTEM_SCENARIO_WORKER names the Rust worker. The default is the example
 `scenario-worker` that Cargo builds beside the server.
 
-The Go library does not prefetch, because each delivered message has a running handler. A scenario therefore states how many
-messages it holds at a time.
+The Go library does not prefetch, because each delivered message has a running handler. A scenario therefore states
+how many messages it holds at a time.
 """
 
 from __future__ import annotations
