@@ -99,7 +99,7 @@ async fn run<E: From<ServiceError> + 'static>(
                 && !matches!(spec.sharing(), ConsumerSharing::Keyed | ConsumerSharing::Exclusive)
         });
         let names = (&*open.namespace, &*open.stream, &*open.consumer);
-        worker.tokens = Some(TokenIssuer::new(names, &opened.resume_token, 0)?).filter(|_| has_tokens);
+        worker.tokens = has_tokens.then_some(TokenIssuer::new(names, &opened.resume_token, 0)?);
         worker.resume(opened).await;
         worker
             .serve(open.concurrency.max(1) as usize, &mut input, responses, output)
