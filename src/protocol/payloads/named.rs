@@ -55,7 +55,7 @@ impl DescriptorSet {
 impl MessageType {
     /// Returns `None` if the payload is not of this type.
     ///
-    /// A field that the type lacks, or that has no JSON form, such as an `Any` of an unknown type, follows by number.
+    /// Unknown fields follow by number. So do those without a JSON form, such as an `Any` of an unknown type.
     pub(super) fn to_json(&self, payload: &[u8]) -> Option<String> {
         let mut message = DynamicMessage::decode(self.0.clone(), payload).ok()?;
         let mut others = Vec::new();
