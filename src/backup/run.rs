@@ -39,7 +39,7 @@ pub struct Backup {
     pub other_namespaces: Vec<Client>,
     /// The streams and buckets to back up. Empty selects all.
     pub patterns: Vec<NamePattern>,
-    /// Whether to include users, roles, quotas and the hashes of API keys.
+    /// Whether to include users, roles, issuers, quotas and the hashes of API keys.
     pub users: bool,
     /// Whether to copy all messages again, without relying on earlier runs.
     pub full: bool,

@@ -22,7 +22,7 @@ enum ClientCommand {
     /// List the connections of all nodes, with the messages that they hold
     #[command(visible_alias = "list")]
     Ls {
-        /// Text in the protocol, user, address, name or STREAM/CONSUMER
+        /// Text in the protocol, user, token subject, address, name or STREAM/CONSUMER
         filter: Option<String>,
         #[command(flatten)]
         format: FormatArg,
@@ -85,7 +85,14 @@ fn print_table(clients: Vec<ConnectedClient>) -> Result<(), Failure> {
             client.id,
             client.node,
             client.protocol,
-            client.user,
+            match client.token_subject.as_str() {
+                "" => client.user,
+                subject => format!(
+                    "{} ({})",
+                    client.user,
+                    output::printable(subject.as_bytes(), usize::MAX)
+                ),
+            },
             client.address,
             output::printable(client.name.as_bytes(), 40),
             show_time_s(client.connected_us),
@@ -113,6 +120,7 @@ fn client_json(client: &ConnectedClient) -> Value {
         "node": client.node,
         "protocol": client.protocol,
         "user": client.user,
+        "token_subject": Some(&client.token_subject).filter(|subject| !subject.is_empty()),
         "address": client.address,
         "name": client.name,
         "connected_us": client.connected_us,

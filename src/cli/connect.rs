@@ -14,6 +14,8 @@ use super::units;
 use crate::client::{ApiKey, Client, ClientConfig, DEFAULT_ADDRESS, TlsConfig};
 
 pub(crate) const DEFAULT_NAMESPACE: &str = "default";
+/// In order of precedence. MAINSTEM_TOKEN_FILE is taken: it names a node's cluster token, which must never be sent.
+pub(super) const CREDENTIAL_VARIABLES: [&str; 3] = ["MAINSTEM_KEY", "MAINSTEM_KEY_FILE", "MAINSTEM_CLIENT_TOKEN_FILE"];
 /// Upper bound for `--timeout`. A longer timeout does not fit in the `grpc-timeout` header.
 const TIMEOUT_MAX: Duration = Duration::from_hours(365 * 24);
 
@@ -38,6 +40,15 @@ pub struct Globals {
     #[arg(id = "global_key_file", long = "key-file", value_name = "FILE")]
     pub(super) key_file: Option<PathBuf>,
 
+    /// File that contains a token
+    #[arg(
+        id = "global_token_file",
+        long = "token-file",
+        value_name = "FILE",
+        conflicts_with = "global_key_file"
+    )]
+    pub(super) token_file: Option<PathBuf>,
+
     /// Send the API key even without TLS
     #[arg(id = "global_insecure_key", long = "insecure-key")]
     pub(super) insecure_key: bool,
@@ -50,6 +61,7 @@ impl Globals {
             let context = self.context.as_ref().map(|_| "--context");
             context
                 .or(self.key_file.as_ref().map(|_| "--key-file"))
+                .or(self.token_file.as_ref().map(|_| "--token-file"))
                 .or(self.insecure_key.then_some("--insecure-key"))
         } else {
             Some("--server")
@@ -78,11 +90,16 @@ pub(super) struct Connect {
     context: Option<String>,
 
     /// Authenticate with the API key in this file. Without the flag, the key comes from MAINSTEM_KEY, MAINSTEM_KEY_FILE
-    /// or the context, in that order
+    /// or the context, in that order. A key file is read again when it changes
     #[arg(long, value_name = "FILE", global = true)]
     key_file: Option<PathBuf>,
 
-    /// Send the API key without TLS even to other hosts, so that anyone on the network can read it [env:
+    /// Authenticate with the token in this file, which is read again when it changes; see `mainstem issuer` [env:
+    /// MAINSTEM_CLIENT_TOKEN_FILE]
+    #[arg(long, value_name = "FILE", conflicts_with = "key_file", global = true)]
+    token_file: Option<PathBuf>,
+
+    /// Send the API key or token without TLS even to other hosts, so that anyone on the network can read it [env:
     /// MAINSTEM_INSECURE_KEY]
     #[arg(long, global = true)]
     insecure_key: bool,
@@ -144,20 +161,54 @@ fn read(kind: Pem, path: &Path) -> Result<Vec<u8>, Failure> {
     text.map_err(|e| Failure::usage(format!("cannot read {}: {e}", path.display())))
 }
 
-/// Reads the key that MAINSTEM_KEY or MAINSTEM_KEY_FILE provides. An empty value is an error, because the command would
-/// otherwise run as another user.
-fn key_from_env() -> Result<Option<ApiKey>, Failure> {
-    for name in ["MAINSTEM_KEY", "MAINSTEM_KEY_FILE"] {
-        let Some(value) = std::env::var_os(name) else { continue };
-        return if value.is_empty() {
-            Err(Failure::usage(format!("{name} is set but empty")).hint(format!("set it, or run `unset {name}`")))
-        } else if name == "MAINSTEM_KEY" {
-            api_key::parse(&value.to_string_lossy(), "invalid MAINSTEM_KEY").map(Some)
+/// The key or token that a command authenticates with.
+enum Credential {
+    Key(ApiKey),
+    KeyFile(PathBuf),
+    TokenFile(PathBuf),
+}
+
+impl Credential {
+    /// Checks a key file. A pipe can be read only once, so its key is kept.
+    fn key_file(path: &Path) -> Result<Self, Failure> {
+        let key = api_key::read(path)?;
+        Ok(if path.is_file() {
+            Self::KeyFile(path.to_owned())
         } else {
-            api_key::read(Path::new(&value)).map(Some).map_err(|e| e.context(name))
-        };
+            Self::Key(key)
+        })
     }
-    Ok(None)
+
+    /// An empty variable is an error, because the command would otherwise run as another user.
+    fn from_env() -> Result<Option<Self>, Failure> {
+        for name in CREDENTIAL_VARIABLES {
+            let Some(value) = std::env::var_os(name) else { continue };
+            return if value.is_empty() {
+                Err(Failure::usage(format!("{name} is set but empty")).hint(format!("set it, or run `unset {name}`")))
+            } else if name == "MAINSTEM_KEY" {
+                Ok(Some(Self::Key(api_key::parse(
+                    &value.to_string_lossy(),
+                    "invalid MAINSTEM_KEY",
+                )?)))
+            } else if name == "MAINSTEM_KEY_FILE" {
+                Self::key_file(Path::new(&value)).map(Some).map_err(|e| e.context(name))
+            } else {
+                Ok(Some(Self::TokenFile(value.into())))
+            };
+        }
+        Ok(None)
+    }
+
+    fn add_to(self, client: &Client, is_insecure: bool) -> Result<Client, Failure> {
+        Ok(match (self, is_insecure) {
+            (Self::Key(key), false) => client.with_key(key)?,
+            (Self::Key(key), true) => client.with_insecure_key(key)?,
+            (Self::KeyFile(path), false) => client.with_key_file(path)?,
+            (Self::KeyFile(path), true) => client.with_insecure_key_file(path)?,
+            (Self::TokenFile(path), false) => client.with_token_file(path)?,
+            (Self::TokenFile(path), true) => client.with_insecure_token_file(path)?,
+        })
+    }
 }
 
 /// Returns the admin key that the node in `MAINSTEM_DATA_DIR` has generated. The container image sets that variable.
@@ -242,12 +293,9 @@ impl Connect {
         if let (Some(cert), Some(key)) = (self.tls_cert.clone().or(files.cert), self.tls_key.clone().or(files.key)) {
             client = client.with_identity_files(cert, key)?;
         }
-        if let Some(key) = self.key(&context, is_local)? {
-            client = if self.insecure_key || context.insecure_key || insecure_key_from_env()? {
-                client.with_insecure_key(key)?
-            } else {
-                client.with_key(key)?
-            };
+        if let Some(credential) = self.credential(&context, is_local)? {
+            let is_insecure = self.insecure_key || context.insecure_key || insecure_key_from_env()?;
+            client = credential.add_to(&client, is_insecure)?;
         }
         FIRST_CLIENT.get_or_init(|| client.clone());
         let names_a_cluster = context.tls.is_some() || context.servers.iter().any(|server| server != DEFAULT_ADDRESS);
@@ -258,20 +306,23 @@ impl Connect {
         }
     }
 
-    fn key(&self, context: &Context, is_local: bool) -> Result<Option<ApiKey>, Failure> {
-        if let Some(file) = &self.key_file {
-            return api_key::read(file).map(Some);
+    fn credential(&self, context: &Context, is_local: bool) -> Result<Option<Credential>, Failure> {
+        match (&self.key_file, &self.token_file) {
+            (Some(_), Some(_)) => return Err(Failure::usage("--key-file and --token-file cannot be given together")),
+            (Some(file), None) => return Credential::key_file(file).map(Some),
+            (None, Some(file)) => return Ok(Some(Credential::TokenFile(file.clone()))),
+            (None, None) => {}
         }
         // Like its addresses, the key of an explicitly requested context takes precedence over the environment.
         if (self.context.is_none() || context.key.is_none())
-            && let Some(key) = key_from_env()?
+            && let Some(credential) = Credential::from_env()?
         {
-            return Ok(Some(key));
+            return Ok(Some(credential));
         }
         if context.key.is_none() && is_local {
-            return generated_key();
+            return Ok(generated_key()?.map(Credential::Key));
         }
-        Ok(context.key.clone())
+        Ok(context.key.clone().map(Credential::Key))
     }
 
     /// Returns the effective namespace.
@@ -314,6 +365,7 @@ impl Connect {
             ("server", Some(connect.server.join(",")).filter(|list| !list.is_empty())),
             ("context", connect.context),
             ("key-file", path(connect.key_file)),
+            ("token-file", path(connect.token_file)),
             ("cluster", connect.cluster),
             ("namespace", connect.namespace),
             ("tls-ca", path(connect.tls_ca)),
@@ -338,6 +390,7 @@ impl Connect {
         }
         connect.context = connect.context.or_else(|| globals.context.clone());
         connect.key_file = connect.key_file.or_else(|| globals.key_file.clone());
+        connect.token_file = connect.token_file.or_else(|| globals.token_file.clone());
         connect.insecure_key |= globals.insecure_key;
         connect
     }

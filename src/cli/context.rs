@@ -318,6 +318,9 @@ impl ContextArgs {
             key_file, insecure_key, ..
         } = &mut self.command
         {
+            if globals.token_file.is_some() {
+                return Err(Failure::usage("a context cannot have a token file").hint("set MAINSTEM_CLIENT_TOKEN_FILE"));
+            }
             *key_file = key_file.take().or_else(|| globals.key_file.clone());
             *insecure_key |= globals.insecure_key;
         }
@@ -442,7 +445,7 @@ fn override_notice(name: &str, context: &Context, env: impl Fn(&str) -> Option<S
 /// Returns an explanation if an environment variable overrides the context's key.
 fn key_override_notice(context: &Context) -> Option<String> {
     context.key.as_ref()?;
-    let name = ["MAINSTEM_KEY", "MAINSTEM_KEY_FILE"]
+    let name = super::connect::CREDENTIAL_VARIABLES
         .into_iter()
         .find(|name| env(name).is_some())?;
     Some(format!("{name} overrides the context's key; run `unset {name}`"))

@@ -34,10 +34,11 @@ pub enum Exit {
 }
 
 /// The reasons that exit with [`Exit::Denied`].
-const DENIALS: [&str; 3] = [
+const DENIALS: [&str; 4] = [
     reason::AUTHENTICATION_REQUIRED,
     reason::BAD_CREDENTIAL,
     reason::PERMISSION_DENIED,
+    reason::TOKEN_EXPIRED,
 ];
 
 /// The error of a failed command.
@@ -285,6 +286,10 @@ fn hint(e: &ClientError) -> Option<String> {
             "pass an API key with --key-file FILE, MAINSTEM_KEY or MAINSTEM_KEY_FILE. A context's key is used only for \
              the context's own servers, or with --context NAME"
         }
+        reason::TOKEN_EXPIRED => "write a new token to the token file; --connect-for waits for that",
+        reason::BAD_CREDENTIAL if e.message.starts_with("the token") || e.message.starts_with("the groups") => {
+            "`mainstem issuer info NAME` shows an administrator which tokens are accepted"
+        }
         reason::BAD_CREDENTIAL => {
             "the key comes from --key-file, MAINSTEM_KEY, MAINSTEM_KEY_FILE or the context, in that order; an \
              administrator can create a new key with `mainstem key create USER`"
@@ -301,6 +306,9 @@ fn hint(e: &ClientError) -> Option<String> {
         "ROLE_NOT_FOUND" => "`mainstem role ls` lists the roles; `mainstem role create NAME` creates one",
         "ROLE_DIFFERS" => "change the role with `mainstem grant role:NAME` and `mainstem revoke role:NAME`",
         "ROLE_IN_USE" => "first run `mainstem user edit USER --remove-role ROLE` for each of its users",
+        "ISSUER_NOT_FOUND" => "`mainstem issuer ls` lists the issuers; `mainstem issuer add NAME` registers one",
+        "ISSUER_DIFFERS" => "change the issuer with `mainstem issuer edit NAME`",
+        "ISSUER_UNREACHABLE" => "the nodes fetch the keys; see --ca-file, --discovery-url and --jwks-file",
         "NOT_GRANTED" => "`mainstem user info NAME` and `mainstem role info NAME` show the current grants",
         "CREDENTIAL_NOT_FOUND" | "CREDENTIAL_TAKEN" => "`mainstem key ls` lists the keys and certificates",
         "LAST_ADMINISTRATOR" => {

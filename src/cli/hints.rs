@@ -16,8 +16,8 @@ const EQUIVALENTS: &[(&str, &[&str], &str)] = &[
     (
         "",
         &["--creds", "--user", "--password", "--token", "--nkey", "--api-key"],
-        "authenticate with an API key (--key-file FILE or MAINSTEM_KEY), or with a certificate (--tls-cert and \
-         --tls-key)",
+        "authenticate with an API key (--key-file FILE or MAINSTEM_KEY), a token (--token-file FILE), or a certificate \
+         (--tls-cert and --tls-key)",
     ),
     ("", &["whoami"], "use `mainstem user whoami`"),
     (

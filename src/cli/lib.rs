@@ -104,6 +104,8 @@ pub enum Command {
     User(access::UserArgs),
     /// Create, inspect and remove roles, which are named sets of grants
     Role(access::RoleArgs),
+    /// Register the providers whose tokens select users
+    Issuer(access::IssuerArgs),
     /// Allow a user or role to perform actions on streams
     Grant(access::GrantArgs),
     /// Remove a grant and end the sessions that need it; exits with 10 if a node does not confirm the change
@@ -210,6 +212,7 @@ fn execute(command: Command, globals: &Globals, mut tree: clap::Command) -> Resu
         Command::Backup(args) => block_on(args.run(globals)),
         Command::User(args) => block_on(args.run(globals)),
         Command::Role(args) => block_on(args.run(globals)),
+        Command::Issuer(args) => block_on(args.run(globals)),
         Command::Grant(args) => block_on(args.grant(globals)),
         Command::Revoke(args) => block_on(args.revoke(globals)),
         Command::Key(args) => block_on(args.run(globals)),

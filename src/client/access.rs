@@ -1,8 +1,10 @@
-//! Authentication with an API key, and management of users, roles and quotas.
+//! Authentication with an API key or a token, and management of users, roles, issuers and quotas.
+
+use std::path::Path;
 
 use super::admin::{request_id, required};
 use super::config::GRPC_MESSAGE_BYTES_MAX;
-use super::connection::{Bearer, Channel, Idempotency};
+use super::connection::{Bearer, Channel, Idempotency, Secret};
 use super::error::ClientError;
 use crate::message;
 use crate::wire::v1;
@@ -57,6 +59,30 @@ impl Client {
     /// network can then read the key.
     pub fn with_insecure_key(&self, key: ApiKey) -> Result<Self, ClientError> {
         self.with_bearer(Bearer::new(&key, true))
+    }
+
+    /// Like [`with_key`](Self::with_key), for the key in a file.
+    ///
+    /// The client reads the file again every second, and keeps its key while the file is unusable. If the new key belongs to
+    /// the same user, running sessions move to it without an interruption.
+    pub fn with_key_file(&self, path: impl AsRef<Path>) -> Result<Self, ClientError> {
+        self.with_bearer(Bearer::from_file(path.as_ref(), Secret::Key, false)?)
+    }
+
+    /// Like [`with_key_file`](Self::with_key_file), but also sends the key to other hosts without TLS.
+    pub fn with_insecure_key_file(&self, path: impl AsRef<Path>) -> Result<Self, ClientError> {
+        self.with_bearer(Bearer::from_file(path.as_ref(), Secret::Key, true)?)
+    }
+
+    /// Like [`with_key_file`](Self::with_key_file), for a token of a registered issuer, such as a projected Kubernetes
+    /// service-account token. While the file has an expired token, the client retries as if its servers were unavailable.
+    pub fn with_token_file(&self, path: impl AsRef<Path>) -> Result<Self, ClientError> {
+        self.with_bearer(Bearer::from_file(path.as_ref(), Secret::Token, false)?)
+    }
+
+    /// Like [`with_token_file`](Self::with_token_file), but also sends the token to other hosts without TLS.
+    pub fn with_insecure_token_file(&self, path: impl AsRef<Path>) -> Result<Self, ClientError> {
+        self.with_bearer(Bearer::from_file(path.as_ref(), Secret::Token, true)?)
     }
 
     fn with_bearer(&self, bearer: Bearer) -> Result<Self, ClientError> {
@@ -244,6 +270,51 @@ impl Client {
             request_id: request_id(),
         });
         let call = async |c| access(c).delete_role(self.request(request.clone())).await;
+        required(self.connection.call(Idempotency::Safe, call).await?.propagation)
+    }
+
+    /// Registers an issuer of tokens. Succeeds with `existed` set if it exists with the same settings.
+    pub async fn add_issuer(&self, issuer: v1::Issuer) -> Result<v1::SetIssuerResponse, ClientError> {
+        self.send_issuer(message!(v1::SetIssuerRequest { issuer: Some(issuer) }))
+            .await
+    }
+
+    /// Registers an issuer, or replaces all settings of the existing one.
+    pub async fn replace_issuer(&self, issuer: v1::Issuer) -> Result<v1::SetIssuerResponse, ClientError> {
+        let request = message!(v1::SetIssuerRequest {
+            issuer: Some(issuer),
+            replace: true,
+        });
+        self.send_issuer(request).await
+    }
+
+    pub(crate) async fn send_issuer(
+        &self,
+        mut request: v1::SetIssuerRequest,
+    ) -> Result<v1::SetIssuerResponse, ClientError> {
+        request.request_id = request_id();
+        let call = async |c| access(c).set_issuer(self.request(request.clone())).await;
+        self.connection.call(Idempotency::Safe, call).await
+    }
+
+    /// Lists all issuers with their current keys.
+    pub async fn list_issuers(&self) -> Result<Vec<v1::Issuer>, ClientError> {
+        let request = v1::ListIssuersRequest::default();
+        let call = async |c| access(c).list_issuers(self.request(request)).await;
+        match self.connection.call(Idempotency::Safe, call).await {
+            // A cluster with such a node has not reached the version that allows issuers.
+            Err(error) if error.code == tonic::Code::Unimplemented => Ok(Vec::new()),
+            response => Ok(response?.issuers),
+        }
+    }
+
+    /// Deletes an issuer, and ends the sessions of its tokens.
+    pub async fn delete_issuer(&self, name: &str) -> Result<v1::Propagation, ClientError> {
+        let request = message!(v1::DeleteIssuerRequest {
+            name: name.to_owned(),
+            request_id: request_id(),
+        });
+        let call = async |c| access(c).delete_issuer(self.request(request.clone())).await;
         required(self.connection.call(Idempotency::Safe, call).await?.propagation)
     }
 

@@ -244,7 +244,8 @@ impl Client {
         required(self.connection.call(Idempotency::Safe, call).await?.stream)
     }
 
-    /// Returns the users with the hashes of their keys, the roles and the namespace quotas. Needs the role `admin`.
+    /// Returns the users with the hashes of their keys, the roles, the issuers and the namespace quotas. Needs the role
+    /// `admin`.
     pub async fn export_access(&self) -> Result<v1::AccessBackup, ClientError> {
         let (users, mut carried_users) = (self.export_users(false).await?, self.export_users(true).await?);
         carried_users.retain(|user| !user.credentials.is_empty());
@@ -255,6 +256,7 @@ impl Client {
             users,
             carried_users,
             roles,
+            issuers: self.list_issuers().await?,
             quotas: quotas.filter_map(|usage| usage.quota).collect(),
         }))
     }
@@ -273,11 +275,11 @@ impl Client {
         }
     }
 
-    /// Creates the roles, users and quotas that this cluster does not have. Existing ones are never changed. Users
-    /// return without the credentials that this cluster remembers as revoked or removed.
+    /// Creates the roles, issuers, users and quotas that this cluster does not have. Existing ones are never changed.
+    /// Users return without the credentials that this cluster remembers as revoked or removed.
     ///
-    /// Returns the entries that were skipped, such as `user billing`: those that exist with other settings, and the
-    /// users that have a skipped role, because that role could grant them other rights.
+    /// Returns the entries that were skipped, such as `user billing`: those that exist with other settings, removed
+    /// issuers, and those that depend on a skipped role or issuer, because its namesake could give other access.
     pub async fn restore_access(&self, access: &v1::AccessBackup) -> Result<Vec<String>, ClientError> {
         let mut skipped = Vec::new();
         let mut skipped_roles = Vec::new();
@@ -291,8 +293,22 @@ impl Client {
                 Err(error) => return Err(error),
             }
         }
+        let mut skipped_issuers = Vec::new();
+        for issuer in &access.issuers {
+            let has_skipped_role = issuer
+                .group_roles
+                .iter()
+                .any(|given| skipped_roles.contains(&&given.role));
+            if has_skipped_role || !self.restore_issuer(issuer).await? {
+                skipped.push(format!("issuer {}", issuer.name));
+                skipped_issuers.push(issuer.name.clone());
+            }
+        }
+        let has_skipped_issuer = |held: &v1::Credential| matches!(&held.kind, Some(v1::credential::Kind::Token(token)) if skipped_issuers.contains(&token.issuer));
         for user in &access.users {
-            if user.roles.iter().any(|role| skipped_roles.contains(&role)) {
+            if user.roles.iter().any(|role| skipped_roles.contains(&role))
+                || user.credentials.iter().any(has_skipped_issuer)
+            {
                 skipped.push(format!("user {}", user.name));
                 continue;
             }
@@ -312,6 +328,18 @@ impl Client {
             }
         }
         Ok(skipped)
+    }
+
+    /// Returns `false` if the issuer exists with other settings, or was removed.
+    async fn restore_issuer(&self, issuer: &v1::Issuer) -> Result<bool, ClientError> {
+        let request = message!(v1::SetIssuerRequest {
+            issuer: Some(issuer.clone()),
+            restored: true,
+        });
+        match self.send_issuer(request).await {
+            Err(error) if error.code == tonic::Code::AlreadyExists => Ok(false),
+            response => response.map(|_| true),
+        }
     }
 
     /// Records a successful run of a backup, so that the cluster can report when the next run is overdue.

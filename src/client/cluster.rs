@@ -205,6 +205,7 @@ impl Client {
         let request = message!(v1::WatchEventsRequest { interval_us });
         // No timeout: the stream is open for as long as the caller wants.
         let call = async |c: Channel| {
+            let c = c.renewable();
             let response = cluster(c.clone()).watch_events(Request::new(request)).await;
             response.map(|response| response.map(|events| Inbox::new(events, c)))
         };

@@ -12,6 +12,7 @@ mod key;
 mod linked;
 pub(crate) mod liveness;
 pub(crate) mod redirect;
+mod renewal;
 mod version;
 
 use std::collections::{HashMap, HashSet};
@@ -26,7 +27,7 @@ use self::call::{AnyResponse, Attempt};
 use self::certificates::Certificates;
 pub(crate) use self::channel::Channel;
 use self::identity::KnownClusters;
-pub(crate) use self::key::Bearer;
+pub(crate) use self::key::{Bearer, Secret};
 pub(crate) use self::liveness::Inbox;
 use self::liveness::with_liveness_check;
 use super::config::ClientConfig;
@@ -62,7 +63,7 @@ pub(crate) struct Connection {
     discovery: Mutex<Discovery>,
     /// The linked cluster to which the servers forward all calls, if any.
     linked: Option<MetadataValue<Ascii>>,
-    /// The API key that is sent with every call, if any.
+    /// The API key or token that is sent with every call, if any.
     bearer: Option<Bearer>,
     certificates: Mutex<Certificates>,
     /// Forwarding connections for streams that live in linked clusters, by stream name.
@@ -247,7 +248,7 @@ impl Connection {
     pub(crate) fn session_channel(&self, stream: &str) -> Result<(usize, Channel), ClientError> {
         self.reload_certificates();
         let index = self.choose(Some(stream));
-        Ok((index, self.channel(index)?))
+        Ok((index, self.channel(index)?.renewable()))
     }
 
     /// Returns the index of an advertised address, adding it if necessary. Returns `None` if the address is invalid, if

@@ -11,7 +11,7 @@ use crate::retry::cause;
 use crate::wire::{code_name, v1};
 
 /// The `google.rpc.ErrorInfo` domain of Mainstem's own errors.
-const DOMAIN: &str = "mainstem.dev";
+pub(crate) const DOMAIN: &str = "mainstem.dev";
 /// Prefix that distinguishes a cluster name from a node address.
 const CLUSTER_URI: &str = "mainstem://";
 
@@ -63,8 +63,10 @@ pub mod reason {
     pub const MAP_CHANGED: &str = "MAP_CHANGED";
     /// The cluster is closed, and the request has no API key or registered client certificate.
     pub const AUTHENTICATION_REQUIRED: &str = "AUTHENTICATION_REQUIRED";
-    /// The API key is unknown, revoked or expired, or its user is disabled.
+    /// The API key is unknown, revoked or expired, the token is invalid, or the user is disabled.
     pub const BAD_CREDENTIAL: &str = "BAD_CREDENTIAL";
+    /// The token has expired. The client retries, because its token file may be replaced.
+    pub const TOKEN_EXPIRED: &str = "TOKEN_EXPIRED";
     /// The user has no grant that allows the request.
     pub const PERMISSION_DENIED: &str = "PERMISSION_DENIED";
     /// The user or the namespace has reached a quota.

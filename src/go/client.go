@@ -30,9 +30,12 @@ type Config struct {
 	TLS *tls.Config
 	// CAFile enables TLS, and trusts only the certificate authorities in this PEM file.
 	CAFile string
-	// Key is the API key. Alternatively, KeyFile names a file that contains it.
+	// Key is the API key. Alternatively, KeyFile names a file that contains it. The file is read again every second,
+	// and running sessions move to a new key.
 	Key, KeyFile string
-	// InsecureKey allows sending the key without TLS to addresses other than loopback.
+	// TokenFile is like KeyFile, for a token of a registered issuer, such as a Kubernetes service-account token.
+	TokenFile string
+	// InsecureKey allows sending the key or token without TLS to addresses other than loopback.
 	InsecureKey bool
 	// RetryFor limits the retries of a single call. Zero means 30 seconds.
 	// Work, Tail and Watch retry without a limit once the client has reached its cluster.
@@ -57,14 +60,16 @@ type Client struct {
 	nodes  *nodes
 }
 
-var keyPattern = regexp.MustCompile(`^mst_[!-~]+$`)
-
 // NewClient checks the settings, and connects in the background.
 func NewClient(config Config) (*Client, error) {
 	if err := config.complete(); err != nil {
 		return nil, fmt.Errorf("mainstem: %w", err)
 	}
-	nodes, err := newNodes(config)
+	bearer, err := newBearer(config)
+	if err != nil {
+		return nil, fmt.Errorf("mainstem: %w", err)
+	}
+	nodes, err := newNodes(config, bearer)
 	if err != nil {
 		return nil, fmt.Errorf("mainstem: %w", err)
 	}
@@ -81,7 +86,7 @@ func (c *Client) Conn() grpc.ClientConnInterface {
 	return &target{nodes: c.nodes, node: c.nodes.choose("")}
 }
 
-// complete validates the settings, reads their files, and fills in the defaults.
+// complete validates the settings, reads the CA file, and fills in the defaults.
 func (c *Config) complete() error {
 	if c.RetryFor == 0 {
 		c.RetryFor = 30 * time.Second
@@ -90,9 +95,6 @@ func (c *Config) complete() error {
 		c.Logf = log.Printf
 	}
 	if err := c.readAuthorities(); err != nil {
-		return err
-	}
-	if err := c.readKey(); err != nil {
 		return err
 	}
 	if len(c.Servers) == 0 {
@@ -128,26 +130,6 @@ func (c *Config) readAuthorities() error {
 	return nil
 }
 
-func (c *Config) readKey() error {
-	source := "Key"
-	switch {
-	case c.Key != "" && c.KeyFile != "":
-		return errors.New("set either Key or KeyFile")
-	case c.KeyFile != "":
-		content, err := readText(c.KeyFile)
-		if err != nil {
-			return err
-		}
-		c.Key, source = string(content), c.KeyFile
-	case c.Key == "":
-		return nil
-	}
-	if !keyPattern.MatchString(c.Key) {
-		return fmt.Errorf("%s does not contain exactly one API key, which starts with mst_", source)
-	}
-	return nil
-}
-
 // readText reads a UTF-8 file without its byte order mark and surrounding white space.
 func readText(path string) ([]byte, error) {
 	content, err := os.ReadFile(path)
@@ -158,5 +140,5 @@ func readText(path string) ([]byte, error) {
 func (c *Config) exposesKey(address string) bool {
 	host, _, _ := net.SplitHostPort(address)
 	isLoopback := host == "localhost" || net.ParseIP(host).IsLoopback()
-	return c.Key != "" && c.TLS == nil && !c.InsecureKey && !isLoopback
+	return c.Key+c.KeyFile+c.TokenFile != "" && c.TLS == nil && !c.InsecureKey && !isLoopback
 }

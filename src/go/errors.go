@@ -15,7 +15,7 @@ import (
 var (
 	// ErrNotFound means that the stream, consumer, bucket or key does not exist.
 	ErrNotFound = errors.New("mainstem: not found")
-	// ErrDenied means that the key is missing or invalid, or that a grant is missing.
+	// ErrDenied means that the key or token is missing or invalid, or that a grant is missing.
 	ErrDenied = errors.New("mainstem: access denied")
 	// ErrConflict means that the condition of a write was not met.
 	ErrConflict = errors.New("mainstem: the condition was not met")

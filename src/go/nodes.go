@@ -38,6 +38,7 @@ type node struct {
 // nodes selects the node for each call. Any node serves any request, so one is used until it fails.
 type nodes struct {
 	config Config
+	bearer *bearer
 	mutex  sync.Mutex
 	// all keeps the connections of former nodes too, because sessions may still use them.
 	all     map[string]*node
@@ -51,8 +52,8 @@ type nodes struct {
 	isClosed bool
 }
 
-func newNodes(config Config) (*nodes, error) {
-	n := &nodes{config: config, all: map[string]*node{}, leaders: map[string]*node{}}
+func newNodes(config Config, bearer *bearer) (*nodes, error) {
+	n := &nodes{config: config, bearer: bearer, all: map[string]*node{}, leaders: map[string]*node{}}
 	for _, address := range config.Servers {
 		added, err := n.dial(address)
 		if err != nil {
@@ -210,11 +211,12 @@ type target struct {
 
 func (t *target) withMetadata(ctx context.Context) context.Context {
 	n := t.nodes
+	secret := n.bearer.current(reloadInterval)
 	n.mutex.Lock()
 	defer n.mutex.Unlock()
 	pairs := make([]string, 0, 6)
-	if n.config.Key != "" {
-		pairs = append(pairs, "authorization", "Bearer "+n.config.Key)
+	if secret != "" {
+		pairs = append(pairs, "authorization", "Bearer "+secret)
 	}
 	if len(n.clusters) > 0 {
 		pairs = append(pairs, "mainstem-known-clusters", strings.Join(n.clusters, ","))
@@ -241,5 +243,14 @@ func (t *target) Invoke(ctx context.Context, method string, request, response an
 func (t *target) NewStream(
 	ctx context.Context, stream *grpc.StreamDesc, method string, options ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	return t.node.conn.NewStream(t.withMetadata(ctx), stream, method, options...)
+	if t.nodes.bearer.path == "" {
+		return t.node.conn.NewStream(t.withMetadata(ctx), stream, method, options...)
+	}
+	id, secret := newID(), t.nodes.bearer.current(reloadInterval)
+	ctx = metadata.AppendToOutgoingContext(t.withMetadata(ctx), "mainstem-renewal-id", id)
+	session, err := t.node.conn.NewStream(ctx, stream, method, options...)
+	if err == nil {
+		go t.renew(session.Context(), id, secret)
+	}
+	return session, err
 }

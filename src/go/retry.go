@@ -55,6 +55,7 @@ func (c *Client) retry(ctx context.Context, call call, try func(context.Context,
 	var best *Error
 	for failures, pause := 1, firstPause; ; failures++ {
 		node, started := c.nodes.choose(call.route), time.Now()
+		secret := c.nodes.bearer.current(reloadInterval)
 		err := c.attempt(ctx, call, attempt{&target{nodes: c.nodes, node: node}, unknownSince}, try)
 		if err == nil {
 			return nil
@@ -63,6 +64,9 @@ func (c *Client) retry(ctx context.Context, call call, try func(context.Context,
 			return own.error
 		}
 		failure := errorOf(err)
+		if failure.Reason == "BAD_CREDENTIAL" && c.nodes.bearer.current(0) != secret {
+			failure.isRetryable = true
+		}
 		if call.isWrite && failure.mayHaveHappened && unknownSince.IsZero() {
 			unknownSince = started
 		}

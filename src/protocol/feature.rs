@@ -66,6 +66,7 @@ features! {
     KafkaBatches = 7, "Kafka's record batches are stored and fetched as they were produced, including their compression.";
     KafkaEviction = 7, "Short-lived Kafka producers do not lock out new ones.";
     SharedSubscriptions = 7, "The members of a Kafka group that subscribe to the same topics count them once towards its size.";
+    Tokens = 7, "Tokens of registered issuers select users.";
 }
 
 #[cfg(test)]

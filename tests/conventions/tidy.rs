@@ -46,6 +46,10 @@ const SPAWNS: &[(&str, &str)] = &[
         "one probe of an unresponsive server; it times out after 3 s",
     ),
     (
+        "src/client/connection/renewal.rs",
+        "one task per session with a credential file; it is aborted when the session is dropped",
+    ),
+    (
         "src/client/consumer/mod.rs",
         "one task per consumer; it ends with the consumer and its messages, and is joined by `close`",
     ),

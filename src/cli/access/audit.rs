@@ -103,10 +103,12 @@ async fn next_retained(reader: &mut Reader) -> Result<Option<StoredMessage>, Cli
 /// Formats an event as `TIME USER ACTION TARGET: OUTCOME, N times (DETAIL)`.
 fn describe(event: &Value, time_us: u64) -> String {
     let field = |name: &str| event[name].as_str().filter(|text| !text.is_empty());
+    let holder = field("email").or(field("token_subject"));
     let mut text = format!(
-        "{} {} {}",
+        "{} {}{} {}",
         show_time_s(time_us),
         field("user").or(field("address")).unwrap_or("-"),
+        holder.map(|holder| format!(" ({holder})")).unwrap_or_default(),
         field("action").unwrap_or("-"),
     );
     let failed_key = field("credential").filter(|_| field("user").is_none());

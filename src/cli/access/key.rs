@@ -136,8 +136,8 @@ fn list(users: &[User], format: Format) -> Result<(), Failure> {
         table.add_row([
             credential.id.clone(),
             user.name.clone(),
-            match show::certificate_name(credential) {
-                Some(name) => format!("certificate {}", show::escaped(name)),
+            match show::name(credential) {
+                Some(name) => format!("{} {name}", show::kind(credential)),
                 None => show::kind(credential).to_owned(),
             },
             show_time_s(credential.created_us),

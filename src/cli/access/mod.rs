@@ -1,7 +1,8 @@
-//! Access control: `mainstem user`, `role`, `grant`, `revoke`, `key`, `access` and `quota`.
+//! Access control: `mainstem user`, `role`, `grant`, `revoke`, `key`, `issuer`, `access` and `quota`.
 
 mod audit;
 mod grant;
+mod issuer;
 mod key;
 mod mode;
 mod new_key;
@@ -15,11 +16,12 @@ mod user;
 use std::time::Duration;
 
 pub(super) use grant::GrantArgs;
+pub(super) use issuer::{IssuerArgs, sort_group_roles};
 pub(super) use key::KeyArgs;
 pub(super) use mode::AccessArgs;
 pub(super) use quota::QuotaArgs;
 pub(super) use role::RoleArgs;
-pub(super) use show::mode_name;
+pub(super) use show::{mode_name, token_match};
 pub(super) use user::UserArgs;
 
 use super::failure::{Exit, Failure};

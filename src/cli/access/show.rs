@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use crate::client::model::access::password::is_password_id;
 use crate::client::proto::credential::Kind;
-use crate::client::proto::{AccessMode, Action, Credential, Grant, Role, User, UserQuota};
+use crate::client::proto::{AccessMode, Action, Credential, Grant, Role, TokenMatch, User, UserQuota};
 use crate::output::printable;
 use crate::units::{show_count, show_size, show_time_s};
 
@@ -71,14 +71,28 @@ pub(super) fn list(items: impl IntoIterator<Item = String>, separator: &str) -> 
 pub(super) fn certificate_name(credential: &Credential) -> Option<&str> {
     match &credential.kind {
         Some(Kind::CertificateName(name)) => Some(name),
-        Some(Kind::KeySha256(_) | Kind::Nkey(_)) | None => None,
+        Some(Kind::KeySha256(_) | Kind::Nkey(_) | Kind::Token(_)) | None => None,
     }
+}
+
+pub(crate) fn token_match(credential: &Credential) -> Option<&TokenMatch> {
+    match &credential.kind {
+        Some(Kind::Token(token)) => Some(token),
+        Some(Kind::KeySha256(_) | Kind::CertificateName(_) | Kind::Nkey(_)) | None => None,
+    }
+}
+
+/// Returns the name of a certificate or the text of a token match, escaped for a terminal.
+pub(super) fn name(credential: &Credential) -> Option<String> {
+    let token = || token_match(credential).map(|token| escaped(&token.to_string()));
+    certificate_name(credential).map(escaped).or_else(token)
 }
 
 pub(super) fn kind(credential: &Credential) -> &'static str {
     match credential.kind {
         Some(Kind::CertificateName(_)) => "certificate",
         Some(Kind::Nkey(_)) => "nkey",
+        Some(Kind::Token(_)) => "token",
         Some(Kind::KeySha256(_)) if is_password_id(&credential.id) => "password",
         Some(Kind::KeySha256(_)) | None => "key",
     }
@@ -86,8 +100,8 @@ pub(super) fn kind(credential: &Credential) -> &'static str {
 
 /// Formats a credential as `key k7f3q9, expires 2027-01-31T12:00:00Z (CI)`.
 pub(super) fn credential(credential: &Credential) -> String {
-    let mut text = match certificate_name(credential) {
-        Some(name) => format!("certificate {} (ID {})", escaped(name), credential.id),
+    let mut text = match name(credential) {
+        Some(name) => format!("{} {name} (ID {})", kind(credential), credential.id),
         None => format!("{} {}", kind(credential), credential.id),
     };
     if let Some(expires_us) = credential.expires_us {
@@ -134,6 +148,8 @@ pub(super) struct CredentialJson {
     user: String,
     kind: &'static str,
     certificate_name: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token: Option<String>,
     description: String,
     created_us: u64,
     expires_us: Option<u64>,
@@ -147,6 +163,7 @@ impl CredentialJson {
             user: user.name.clone(),
             kind: kind(credential),
             certificate_name,
+            token: token_match(credential).map(ToString::to_string),
             description: credential.description.clone(),
             created_us: credential.created_us,
             expires_us: credential.expires_us,

@@ -14,7 +14,9 @@ use crate::api_key;
 use crate::client::model::access::password::is_password_id;
 use crate::client::model::access::{ANONYMOUS, split_user_name};
 use crate::client::proto::credential::Kind;
-use crate::client::proto::{CreateUserResponse, Credential, UpdateUserRequest, User, UserQuota, WhoAmIResponse};
+use crate::client::proto::{
+    CreateUserResponse, Credential, TokenMatch, UpdateUserRequest, User, UserQuota, WhoAmIResponse,
+};
 use crate::client::{ApiKey, Client};
 use crate::confirm::confirm;
 use crate::connect::{Connect, Globals};
@@ -49,7 +51,7 @@ enum UserCommand {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Change a user's roles, certificates, quota or status; omitted settings stay unchanged
+    /// Change a user's roles, certificates, tokens, quota or status; omitted settings stay unchanged
     #[command(alias = "update")]
     Edit(Box<EditArgs>),
     /// Remove a user and revoke its keys; exits with 10 if a node does not confirm the change
@@ -91,6 +93,10 @@ struct CreateArgs {
     /// is given
     #[arg(long, value_name = "NAME")]
     certificate: Vec<String>,
+    /// Accept the tokens of an issuer whose claim sub, email or groups has this value; implies --no-key unless --key-out
+    /// is given
+    #[arg(long, value_name = "ISSUER:CLAIM=VALUE")]
+    token: Vec<String>,
     /// Accept NATS clients with this public nkey; implies --no-key unless --key-out is given
     #[arg(long, value_name = "KEY")]
     nkey: Vec<String>,
@@ -132,6 +138,12 @@ struct EditArgs {
     /// Stop accepting client certificates with this name
     #[arg(long, value_name = "NAME")]
     remove_certificate: Vec<String>,
+    /// Accept the tokens of an issuer whose claim sub, email or groups has this value
+    #[arg(long, value_name = "ISSUER:CLAIM=VALUE")]
+    token: Vec<String>,
+    /// Stop accepting these tokens
+    #[arg(long, value_name = "ISSUER:CLAIM=VALUE")]
+    remove_token: Vec<String>,
     /// Accept NATS clients with this public nkey
     #[arg(long, value_name = "KEY")]
     add_nkey: Vec<String>,
@@ -239,6 +251,21 @@ fn nkey(public_key: &str, template: &Credential) -> Credential {
     }
 }
 
+/// Parses the values of a flag. Clap's error would repeat the value, which may be a token.
+fn token_matches(flag: &str, texts: &[String]) -> Result<Vec<TokenMatch>, Failure> {
+    let parsed: Result<Vec<TokenMatch>, _> = texts.iter().map(|text| text.parse()).collect();
+    parsed.map_err(|error| {
+        Failure::usage(format!("invalid {flag}: {error}")).hint("to authenticate with a token, use --token-file FILE")
+    })
+}
+
+fn token(token: &TokenMatch, template: &Credential) -> Credential {
+    Credential {
+        kind: Some(Kind::Token(token.clone())),
+        ..template.clone()
+    }
+}
+
 fn has_key(user: &User, key: &ApiKey) -> bool {
     user.credentials.iter().any(|credential| credential.id == key.id())
 }
@@ -261,7 +288,10 @@ impl CreateArgs {
             let message = format!("user {} cannot have a key in this cluster", self.name);
             return Err(Failure::usage(message).hint("omit --key-out"));
         }
-        let has_no_other = self.certificate.is_empty() && self.nkey.is_empty() && self.password_file.is_none();
+        let has_no_other = self.certificate.is_empty()
+            && self.token.is_empty()
+            && self.nkey.is_empty()
+            && self.password_file.is_none();
         let wants_key = can_have_key && !self.no_key && (has_no_other || self.key.key_out.is_some());
         if !wants_key && has_no_other && (self.key.expires.is_some() || self.key.description.is_some()) {
             return Err(Failure::usage(
@@ -290,6 +320,7 @@ impl CreateArgs {
     async fn run(self, client: &Client, namespace: &str) -> Result<(), Failure> {
         let (name, format) = (self.name.as_str(), self.format.format);
         let wants_key = self.wants_key()?;
+        let tokens = token_matches("--token", &self.token)?;
         let grants = self.grants.grants(namespace)?;
         let mut template = self.key.template(client).await?;
         let earlier = self.earlier_key(client).await?;
@@ -310,6 +341,7 @@ impl CreateArgs {
                 credentials: key
                     .into_iter()
                     .chain(certificates)
+                    .chain(tokens.iter().map(|one| token(one, &template)))
                     .chain(password.clone())
                     .chain(self.nkey.iter().map(|key| nkey(key, &template)))
                     .collect(),
@@ -359,6 +391,8 @@ impl CreateArgs {
 
 impl EditArgs {
     async fn run(self, client: &Client) -> Result<(), Failure> {
+        let tokens = token_matches("--token", &self.token)?;
+        let removed_tokens = token_matches("--remove-token", &self.remove_token)?;
         let changes_quota = self.max_sessions.is_some() || self.publish_rate.is_some() || self.read_rate.is_some();
         let password = password::credential(&self.name, self.password_file.as_deref(), &Credential::default())?;
         let removes_passwords = self.remove_password || (password.is_some() && !self.keep_password);
@@ -366,11 +400,13 @@ impl EditArgs {
             || removes_passwords
             || !self.remove_role.is_empty()
             || !self.remove_certificate.is_empty()
+            || !removed_tokens.is_empty()
             || !self.remove_nkey.is_empty();
         let allows = password.is_some()
             || self.enable
             || !self.add_role.is_empty()
             || !self.add_certificate.is_empty()
+            || !tokens.is_empty()
             || !self.add_nkey.is_empty();
         if !(changes_quota || restricts || allows || self.nats_namespace.is_some()) {
             return Err(Failure::usage("no setting to change was given")
@@ -387,6 +423,20 @@ impl EditArgs {
                 Failure::new(Exit::NotFound, message).hint("`mainstem key ls USER` lists the certificates")
             })
         };
+        let token_id = |token: &TokenMatch| {
+            let found = user
+                .credentials
+                .iter()
+                .find(|held| show::token_match(held) == Some(token));
+            found.map(|credential| credential.id.clone()).ok_or_else(|| {
+                let message = format!(
+                    "user {} has no token {:?} [CREDENTIAL_NOT_FOUND]",
+                    user.name,
+                    token.to_string()
+                );
+                Failure::new(Exit::NotFound, message).hint("`mainstem key ls USER` lists the tokens")
+            })
+        };
         let ids = user.credentials.iter().map(|held| held.id.clone());
         let old_passwords: Vec<_> = ids.filter(|id| removes_passwords && is_password_id(id)).collect();
         if self.remove_password && old_passwords.is_empty() {
@@ -401,12 +451,14 @@ impl EditArgs {
             add_credentials: (self.add_certificate.iter())
                 .map(|name| certificate(name, &Credential::default()))
                 .chain(self.add_nkey.iter().map(|key| nkey(key, &Credential::default())))
+                .chain(tokens.iter().map(|one| token(one, &Credential::default())))
                 .chain(password)
                 .collect(),
             remove_credentials: self
                 .remove_certificate
                 .iter()
                 .map(id_of)
+                .chain(removed_tokens.iter().map(token_id))
                 .chain(self.remove_nkey.into_iter().chain(old_passwords).map(Ok))
                 .collect::<Result<_, _>>()?,
             nats_namespace: self.nats_namespace,
@@ -481,11 +533,13 @@ fn describe(user: &User) -> Result<(), Failure> {
 }
 
 fn describe_caller(caller: &WhoAmIResponse, format: Format) -> Result<(), Failure> {
+    let subject = Some(caller.token_subject.as_str()).filter(|subject| !subject.is_empty());
     let credential_id = Some(caller.credential_id.clone()).filter(|id| !id.is_empty());
     if format == Format::Json {
         return output::json(&json!({
             "user": caller.user,
             "credential_id": credential_id,
+            "token_subject": subject,
             "expires_us": caller.expires_us,
             "roles": caller.roles,
             "grants": caller.grants.iter().map(GrantJson::new).collect::<Vec<_>>(),
@@ -494,9 +548,13 @@ fn describe_caller(caller: &WhoAmIResponse, format: Format) -> Result<(), Failur
         }));
     }
     let expiry = caller.expires_us.map(|us| format!("expires {}", show_time_s(us)));
+    let holder = subject.map(|subject| format!("token of {}", show::escaped(subject)));
     let pairs = [
         ("user", caller.user.clone()),
-        ("credential", show::list(credential_id.into_iter().chain(expiry), ", ")),
+        (
+            "credential",
+            show::list(credential_id.into_iter().chain(holder).chain(expiry), ", "),
+        ),
         ("roles", show::list(caller.roles.clone(), ", ")),
         ("grants", show::list(caller.grants.iter().map(show::grant), "\n")),
         ("quota", show::quota(caller.quota)),

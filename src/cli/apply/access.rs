@@ -1,4 +1,4 @@
-//! Plans the changes to roles, and to the roles and grants of users.
+//! Plans the changes to roles and issuers, and to the roles, grants and token matches of users.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,7 +79,7 @@ fn by_name(users: Vec<proto::User>) -> BTreeMap<String, proto::User> {
 impl<'a> Planner<'a> {
     pub async fn plan_access(&mut self) -> Result<(), Failure> {
         let sections = &self.file.sections;
-        if sections.roles.is_none() && sections.users.is_none() {
+        if sections.roles.is_none() && sections.users.is_none() && sections.issuers.is_none() {
             return Ok(());
         }
         let roles = self.client.list_roles().await?.into_iter();
@@ -88,7 +88,7 @@ impl<'a> Planner<'a> {
         let with_carried = by_name(self.client.list_users().await?);
         for (key, declared) in sections.roles.iter().flatten() {
             let current = roles.get(key.get_ref());
-            if declared.roles.is_some() || current.is_some_and(|role| role.built_in) {
+            if declared.roles.is_some() || declared.tokens.is_some() || current.is_some_and(|role| role.built_in) {
                 return Err(self
                     .file
                     .mistake(key, "a role has only grants, and a built-in role cannot be changed"));
@@ -121,7 +121,11 @@ impl<'a> Planner<'a> {
             }
         }
         let is_declared = |name: &str| sections.roles.as_ref().is_some_and(|all| all.contains_key(name));
-        let mut used = BTreeSet::new();
+        // Issuers need their roles, and users need their issuers.
+        let known_roles = roles.keys().cloned();
+        let known_roles = known_roles.chain(sections.roles.iter().flatten().map(|(key, _)| key.to_string()));
+        let known_roles = BTreeSet::from_iter(known_roles);
+        let (issuers, mut used) = self.plan_issuers(&known_roles).await?;
         for (key, declared) in sections.users.iter().flatten() {
             for role in declared.roles.iter().flatten() {
                 if !is_declared(role.get_ref()) && !roles.contains_key(role.get_ref()) {
@@ -153,6 +157,7 @@ impl<'a> Planner<'a> {
                 };
                 self.add(format!("user {key}"), details, action);
             }
+            self.plan_tokens(key, declared, current, &issuers)?;
             if declared.roles.is_some() {
                 users.remove(key.get_ref());
             }

@@ -6,6 +6,7 @@ use toml::Value as Toml;
 use toml_writer::ToTomlKey as _;
 
 use super::access::action_name;
+use super::issuers;
 use super::plan::{is_durable, streams};
 use super::settings::{Spec, bucket_of};
 use crate::client::proto::{ConsumerSpec, DiscardPolicy, Grant, StreamSpec, start_position::At};
@@ -114,11 +115,18 @@ impl ExportArgs {
                         grants(&role.grants, &namespace)
                     ));
                 }
+                sections.extend(client.list_issuers().await?.iter().map(issuers::section));
                 for user in client.list_users_with_local_grants().await? {
-                    if !user.roles.is_empty() || !user.grants.is_empty() {
+                    let tokens = Vec::from_iter(issuers::own_tokens(&user).map(|(_, token)| token.to_string()));
+                    if !user.roles.is_empty() || !user.grants.is_empty() || !tokens.is_empty() {
                         let (name, roles) = (user.name.to_toml_key(), Toml::from(user.roles));
+                        let tokens = if tokens.is_empty() {
+                            String::new()
+                        } else {
+                            format!("tokens = {}\n", Toml::from(tokens))
+                        };
                         sections.push(format!(
-                            "[users.{name}]\nroles = {roles}\n{}",
+                            "[users.{name}]\nroles = {roles}\n{tokens}{}",
                             grants(&user.grants, &namespace)
                         ));
                     }

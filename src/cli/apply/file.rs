@@ -27,15 +27,17 @@ pub(super) struct Sections {
     /// By stream, and then by name.
     pub consumers: Option<Named<Named<Settings>>>,
     pub roles: Option<Named<Rights>>,
+    pub issuers: Option<Named<super::issuers::Declared>>,
     pub users: Option<Named<Rights>>,
 }
 
-/// The roles and grants of a user, or the grants of a role. An absent list is left as it is.
+/// The roles, grants and token matches of a user, or the grants of a role. An absent list is left as it is.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Rights {
     pub roles: Option<Vec<Key>>,
     pub grants: Option<Vec<Grant>>,
+    pub tokens: Option<Vec<Key>>,
 }
 
 #[derive(Debug, Deserialize)]

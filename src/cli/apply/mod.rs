@@ -1,9 +1,10 @@
-//! `mainstem apply` and `mainstem export`: streams, consumers, buckets, roles and grants in one file.
+//! `mainstem apply` and `mainstem export`: streams, consumers, buckets, roles, issuers and grants in one file.
 
 mod access;
 mod durability;
 mod export;
 mod file;
+mod issuers;
 mod overlaps;
 mod plan;
 mod settings;
@@ -34,7 +35,7 @@ pub struct ApplyArgs {
     /// With --dry-run, exit with 10 if there is a change to make
     #[arg(long, requires = "dry_run")]
     exit_code: bool,
-    /// Also delete the streams, buckets, consumers and roles that the file omits
+    /// Also delete the streams, buckets, consumers, roles and issuers that the file omits
     #[arg(long)]
     prune: bool,
     /// Like --prune, but only for these kinds, separated by commas

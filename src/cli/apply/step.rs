@@ -21,6 +21,9 @@ pub(super) enum Action {
     CreateRole(proto::Role),
     UpdateRole(proto::UpdateRoleRequest),
     DeleteRole(String),
+    AddIssuer(Box<proto::Issuer>),
+    ReplaceIssuer(Box<proto::Issuer>),
+    DeleteIssuer(String),
     CreateUser(proto::User),
     UpdateUser(proto::UpdateUserRequest),
 }
@@ -32,6 +35,7 @@ pub(super) enum Kind {
     Buckets,
     Consumers,
     Roles,
+    Issuers,
     // Omitted grants are always revoked, so this value selects nothing more.
     #[value(hide = true)]
     Grants,
@@ -60,6 +64,7 @@ impl Step {
             Action::UpdateStream(stream, _) | Action::DeleteStream(stream) => of_stream(stream.spec.as_ref()),
             Action::CreateConsumer(_) | Action::UpdateConsumer(..) | Action::DeleteConsumer(_) => Kind::Consumers,
             Action::CreateRole(_) | Action::DeleteRole(_) => Kind::Roles,
+            Action::AddIssuer(_) | Action::ReplaceIssuer(_) | Action::DeleteIssuer(_) => Kind::Issuers,
             Action::UpdateRole(_) | Action::CreateUser(_) | Action::UpdateUser(_) => Kind::Grants,
         }
     }
@@ -94,17 +99,31 @@ impl fmt::Display for Step {
 impl Action {
     fn sign(&self) -> char {
         match self {
-            Self::CreateStream(_) | Self::CreateConsumer(_) | Self::CreateRole(_) | Self::CreateUser(_) => '+',
-            Self::DeleteStream(_) | Self::DeleteConsumer(_) | Self::DeleteRole(_) => '-',
+            Self::CreateStream(_)
+            | Self::CreateConsumer(_)
+            | Self::CreateRole(_)
+            | Self::CreateUser(_)
+            | Self::AddIssuer(_) => '+',
+            Self::DeleteStream(_) | Self::DeleteConsumer(_) | Self::DeleteRole(_) | Self::DeleteIssuer(_) => '-',
             Self::UpdateRole(edit) if !edit.remove_grants.is_empty() => '-',
-            Self::UpdateUser(edit) if !edit.remove_grants.is_empty() || !edit.remove_roles.is_empty() => '-',
-            Self::UpdateStream(..) | Self::UpdateConsumer(..) | Self::UpdateRole(_) | Self::UpdateUser(_) => '~',
+            Self::UpdateUser(edit)
+                if !edit.remove_grants.is_empty()
+                    || !edit.remove_roles.is_empty()
+                    || !edit.remove_credentials.is_empty() =>
+            {
+                '-'
+            }
+            Self::UpdateStream(..)
+            | Self::UpdateConsumer(..)
+            | Self::UpdateRole(_)
+            | Self::UpdateUser(_)
+            | Self::ReplaceIssuer(_) => '~',
         }
     }
 
     /// Makes the change. IDs keep a deletion from affecting a successor that was created during the confirmation.
     pub async fn run(self, client: &Client) -> Result<(), Failure> {
-        let change = if self.sign() == '-' {
+        let change = if self.sign() == '-' || matches!(self, Self::ReplaceIssuer(_)) {
             Change::Restricts
         } else {
             Change::Allows
@@ -144,6 +163,9 @@ impl Action {
             Self::CreateRole(role) => propagation = client.create_role(role).await?.propagation,
             Self::UpdateRole(edit) => propagation = client.update_role(edit).await?.propagation,
             Self::DeleteRole(name) => propagation = Some(client.delete_role(&name).await?),
+            Self::AddIssuer(issuer) => propagation = client.add_issuer(*issuer).await?.propagation,
+            Self::ReplaceIssuer(issuer) => propagation = client.replace_issuer(*issuer).await?.propagation,
+            Self::DeleteIssuer(name) => propagation = Some(client.delete_issuer(&name).await?),
             Self::CreateUser(user) => propagation = client.create_user(user).await?.propagation,
             Self::UpdateUser(edit) => propagation = client.update_user(edit).await?.propagation,
         }

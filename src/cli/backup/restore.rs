@@ -35,7 +35,7 @@ pub(super) struct RestoreArgs {
     /// Restore all streams and buckets of every namespace
     #[arg(long)]
     all_namespaces: bool,
-    /// Restore users, roles and quotas; existing ones are not changed
+    /// Restore users, roles, issuers and quotas; existing ones are not changed
     #[arg(long)]
     users: bool,
     /// Also restore the users that were carried from this lost cluster, as local users named CLUSTER-NAME

@@ -37,7 +37,7 @@ pub(super) struct RunArgs {
     /// Back up every namespace, even with --stream or --namespace
     #[arg(long)]
     all_namespaces: bool,
-    /// Also back up users, roles, quotas and the hashes of API keys, even with --stream or --namespace; needs the role `admin`
+    /// Also back up users, roles, issuers, quotas and the hashes of API keys, even with --stream or --namespace; needs the role `admin`
     #[arg(long)]
     users: bool,
     /// Copy all messages again, without relying on earlier runs

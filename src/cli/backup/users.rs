@@ -33,6 +33,16 @@ pub(super) async fn restore(
         for user in backup.users.iter_mut().filter(|user| is_missing(user)) {
             user.credentials.clear();
         }
+        let present = client.list_issuers().await?;
+        for issuer in backup
+            .issuers
+            .extract_if(.., |issuer| present.iter().all(|own| own.name != issuer.name))
+        {
+            output::status(format!(
+                "issuer {} was removed after the backup, and is not restored",
+                issuer.name
+            ));
+        }
     }
     for mut user in backup
         .carried_users

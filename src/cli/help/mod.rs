@@ -23,7 +23,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Access control commands",
-        &["access", "user", "role", "grant", "revoke", "key", "quota"],
+        &["access", "user", "role", "grant", "revoke", "key", "issuer", "quota"],
     ),
     (
         "Other commands",

@@ -54,6 +54,15 @@ impl Channel {
         }
     }
 
+    pub(super) fn destination(&self) -> &Destination {
+        &self.destination
+    }
+
+    /// Returns a channel for one session, which an [`Inbox`](super::Inbox) renews when the credential changes.
+    pub(crate) fn renewable(&self) -> Self {
+        self.with_destination(self.destination.clone().renewable())
+    }
+
     /// Returns a channel with a new connection to the same server.
     pub(super) fn reconnected(&self) -> Self {
         Self::new(

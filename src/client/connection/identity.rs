@@ -10,10 +10,14 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::{Code, Request, Status};
 
-use super::{Channel, Connection, DISCOVERY_INTERVAL, PROBE_TIMEOUT};
+use super::key::RELOAD_INTERVAL;
+use super::{Bearer, Channel, Connection, DISCOVERY_INTERVAL, PROBE_TIMEOUT};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::server_service_client::ServerServiceClient;
-use crate::wire::{BATCH_VERSION_HEADER, CLUSTER_HEADER, CLUSTER_ID_HEADER, CODECS_HEADER, KNOWN_CLUSTERS_HEADER, v1};
+use crate::wire::{
+    BATCH_VERSION_HEADER, CLUSTER_HEADER, CLUSTER_ID_HEADER, CODECS_HEADER, KNOWN_CLUSTERS_HEADER, RENEWAL_ID_HEADER,
+    v1,
+};
 
 /// Maximum number of clusters that a client remembers.
 const KNOWN_CLUSTERS_MAX: usize = 8;
@@ -44,7 +48,7 @@ impl KnownClusters {
     }
 }
 
-/// The intended recipient of a call and the caller's API key, sent as request headers.
+/// The intended recipient of a call and the caller's credential, sent as request headers.
 #[derive(Debug, Clone)]
 pub(crate) struct Destination {
     /// The ID of the cluster that advertised the address. Servers of any other cluster reject the call.
@@ -53,13 +57,35 @@ pub(crate) struct Destination {
     known: Option<MetadataValue<Ascii>>,
     /// The name of a linked cluster, to which the server forwards the calls.
     linked: Option<MetadataValue<Ascii>>,
-    authorization: Option<MetadataValue<Ascii>>,
+    /// The key or token, and its generation when the call was prepared.
+    pub(super) credential: Option<(Bearer, u64)>,
+    /// The secret by which the server finds a session to renew.
+    pub(super) renewal_id: Option<MetadataValue<Ascii>>,
 }
 
 impl Destination {
     /// Removes the linked cluster, so that the server at the other end handles the call itself.
     pub(super) fn direct(self) -> Self {
         Self { linked: None, ..self }
+    }
+
+    /// Adds a renewal ID if the credential can change.
+    pub(super) fn renewable(mut self) -> Self {
+        if self.credential.as_ref().is_some_and(|(bearer, _)| bearer.can_change()) {
+            let id = uuid::Uuid::new_v4().simple().to_string();
+            let mut id: MetadataValue<Ascii> = id.parse().expect("hexadecimal digits are ASCII");
+            id.set_sensitive(true);
+            self.renewal_id = Some(id);
+        }
+        self
+    }
+
+    /// Returns the destination of a session's `RenewSessions` calls.
+    pub(super) fn for_renewal(self) -> Self {
+        Self {
+            renewal_id: None,
+            ..self.direct()
+        }
     }
 }
 
@@ -74,8 +100,11 @@ impl Interceptor for Destination {
         if let Some(linked) = &self.linked {
             request.metadata_mut().insert(CLUSTER_HEADER, linked.clone());
         }
-        if let Some(authorization) = &self.authorization {
-            request.metadata_mut().insert("authorization", authorization.clone());
+        if let Some((bearer, _)) = &self.credential {
+            request.metadata_mut().insert("authorization", bearer.header());
+        }
+        if let Some(id) = &self.renewal_id {
+            request.metadata_mut().insert(RENEWAL_ID_HEADER, id.clone());
         }
         request
             .metadata_mut()
@@ -99,11 +128,14 @@ impl Connection {
         } else {
             Some(self.discovery.lock().cluster.clone()).filter(|cluster| !cluster.is_empty())
         };
+        let bearer = self.bearer.as_ref();
+        let credential = bearer.map(|bearer| (bearer.clone(), bearer.reload(RELOAD_INTERVAL)));
         Destination {
             cluster_id: cluster.and_then(|cluster| cluster.parse().ok()),
             known: self.known_clusters.lock().header.clone(),
             linked: self.linked.clone(),
-            authorization: self.bearer.as_ref().map(|bearer| bearer.header.clone()),
+            credential,
+            renewal_id: None,
         }
     }
 
@@ -164,7 +196,9 @@ impl Connection {
     /// Replaces a permanent error with the retryable `NOT_THIS_CLUSTER` if the server that sent it does not belong to
     /// the client's cluster.
     pub(crate) async fn verify_error(&self, index: usize, channel: &Channel, error: ClientError) -> ClientError {
-        if error.retry == RetryClass::CannotWork && self.is_foreign(index, channel).await {
+        if error.reason == reason::BAD_CREDENTIAL && channel.has_newer_credential() {
+            super::renewal::rotated(&error.message).into()
+        } else if error.retry == RetryClass::CannotWork && self.is_foreign(index, channel).await {
             self.foreign_server_error(index)
         } else {
             self.check_rejection(index, error)

@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::{Code, Status, Streaming};
 
+use super::renewal::Renewer;
 use super::{Channel, Connection};
 use crate::error::{ClientError, reason};
 use crate::wire::v1;
@@ -188,6 +189,7 @@ pub(crate) struct Inbox<T> {
     waiting_since: Option<Instant>,
     /// The probe in flight, which yields whether the server responded.
     probe: Option<JoinHandle<bool>>,
+    _renewer: Option<Renewer>,
 }
 
 impl<T> fmt::Debug for Inbox<T> {
@@ -203,6 +205,7 @@ impl<T: Send + 'static> Inbox<T> {
     pub(crate) fn new(frames: Streaming<T>, channel: Channel) -> Self {
         Self {
             frames,
+            _renewer: Renewer::start(&channel),
             channel,
             waiting_since: None,
             probe: None,
@@ -214,7 +217,8 @@ impl<T: Send + 'static> Inbox<T> {
     pub(crate) async fn message(&mut self, timeout: Option<Duration>) -> Result<Option<T>, Status> {
         let Some(timeout) = timeout else {
             (self.waiting_since, self.probe) = (None, None);
-            return self.frames.message().await;
+            let frame = self.frames.message().await;
+            return frame.map_err(|status| self.channel.retryable_if_rotated(status));
         };
         loop {
             let since = *self.waiting_since.get_or_insert_with(Instant::now);
@@ -230,7 +234,7 @@ impl<T: Send + 'static> Inbox<T> {
                 biased;
                 frame = self.frames.message() => {
                     (self.waiting_since, self.probe) = (None, None);
-                    return frame;
+                    return frame.map_err(|status| self.channel.retryable_if_rotated(status));
                 }
                 responded = probe_result => {
                     (self.waiting_since, self.probe) = (None, None);

@@ -47,6 +47,8 @@ pub enum AlarmKind {
     TierShared,
     /// A repeating schedule skips its deliveries, because its owner may no longer publish them.
     SchedulePaused,
+    /// The keys of an issuer cannot be refreshed, so new keys are unknown and withdrawn ones are still accepted.
+    IssuerKeysStale,
 }
 
 impl AlarmKind {
@@ -69,6 +71,7 @@ impl AlarmKind {
         AlarmKind::TierDamaged,
         AlarmKind::TierShared,
         AlarmKind::SchedulePaused,
+        AlarmKind::IssuerKeysStale,
     ];
 
     /// Returns the name used in metrics, reports and the API.
@@ -91,6 +94,7 @@ impl AlarmKind {
             AlarmKind::TierDamaged => "tier_damaged",
             AlarmKind::TierShared => "tier_shared",
             AlarmKind::SchedulePaused => "schedule_paused",
+            AlarmKind::IssuerKeysStale => "issuer_keys_stale",
         }
     }
 
@@ -111,6 +115,7 @@ impl AlarmKind {
             | AlarmKind::TierDamaged
             | AlarmKind::TierShared
             | AlarmKind::SchedulePaused
+            | AlarmKind::IssuerKeysStale
             | AlarmKind::Removed => false,
         }
     }

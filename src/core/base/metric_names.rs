@@ -269,8 +269,8 @@ metric_table! {
          `admin`. `enforced` is `false` if the request was allowed because the cluster is only watched.";
     ACCESS_AUTHENTICATION_FAILURES_TOTAL = "access_authentication_failures_total", Counter, "failures", ["cause"],
         "Requests that failed authentication, by cause: `missing`, `malformed`, `unknown` (includes revoked keys), \
-         `expired`, `disabled`, `ambiguous` (a certificate matches two users) or `throttled` (too many logins wait \
-         for a password check).";
+         `expired`, `disabled`, `ambiguous` (a credential matches two users), `token` (any other invalid token) or \
+         `throttled` (too many logins wait for a password check).";
     ACCESS_MODE_STATE = "access_mode_state", Gauge, "state", ["mode"],
         "1 for the cluster's access mode (`open`, `watched` or `closed`), and 0 for the other two. Absent until the \
          node has loaded the catalog.";
@@ -379,6 +379,7 @@ const KNOWN_LABELS: [(&str, &str, &[&str]); 8] = [
             "expired",
             "disabled",
             "ambiguous",
+            "token",
             "throttled",
         ],
     ),

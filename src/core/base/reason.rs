@@ -47,7 +47,7 @@ impl Reason {
         match (self.code, retry) {
             (Code::Aborted | Code::ResourceExhausted, RetryClass::CannotWork) => Code::FailedPrecondition,
             (Code::FailedPrecondition, RetryClass::DidNotHappen) => Code::Aborted,
-            (Code::Internal, RetryClass::DidNotHappen) => Code::Unavailable,
+            (Code::Internal | Code::Unauthenticated, RetryClass::DidNotHappen) => Code::Unavailable,
             (code, _) => code,
         }
     }
@@ -83,19 +83,20 @@ reasons! {
     ANSWER_TOO_LARGE: OutOfRange, CannotWork, "The response would exceed 16 MiB. Request less data at a time.";
     AUDIT_BACKLOG: ResourceExhausted, DidNotHappen, "Too many audit events are waiting to be written to the audit stream. \
         Restore the quorum of that stream, and retry. Nodes can still be drained and removed, and access can be revoked.";
-    AUTHENTICATION_REQUIRED: Unauthenticated, CannotWork, "The cluster is closed, and the request has no credential. Send an API key or a registered client certificate.";
+    AUTHENTICATION_REQUIRED: Unauthenticated, CannotWork, "The cluster is closed, and the request has no credential. Send an API key, a token or a registered client certificate.";
     BACKUP_NOT_FOUND: NotFound, CannotWork, "The cluster has no record of a backup with this name.";
     BAD_BACKUP: InvalidArgument, CannotWork, "The data of a backup is damaged, incomplete, out of order, or from a \
         later release. Check it with `mainstem backup verify`.";
     BAD_BATCH: InvalidArgument, CannotWork, "The batch does not follow the [batch format](batch.md).";
     BAD_CHANGE: InvalidArgument, CannotWork, "The requested change to replicas or Raft groups is invalid. The error text says why.";
     BAD_CONSUMER: InvalidArgument, CannotWork, "The consumer settings are invalid. The error text says why.";
-    BAD_CREDENTIAL: Unauthenticated, CannotWork, "The API key is malformed, unknown, revoked or expired, its user is \
-        disabled, or the client certificate matches more than one user.";
+    BAD_CREDENTIAL: Unauthenticated, CannotWork, "The API key is malformed, unknown, revoked or expired, the token is \
+        invalid or selects no user, the user is disabled, or the credential matches more than one user. The error text says why.";
     BAD_CURSOR: InvalidArgument, CannotWork, "The cursor is malformed, or belongs to an earlier stream with the same name. Start again without it.";
     BAD_EXPECTATION: InvalidArgument, CannotWork, "The expectation is not valid for this stream, or names a subject that belongs to another shard.";
     BAD_FILTER: InvalidArgument, CannotWork, "A subject filter is malformed, or there are more than 1,024 filters.";
     BAD_GRANT: InvalidArgument, CannotWork, "The grant is invalid, or cannot be revoked because it is part of a broader grant. The error text says why.";
+    BAD_ISSUER: InvalidArgument, CannotWork, "The settings or keys of the issuer are invalid. The error text says why.";
     BAD_MESSAGE: InvalidArgument, CannotWork, "The subject, key, message ID or headers are invalid. The error text says why.";
     BAD_NODE: InvalidArgument, CannotWork, "The node's name, zone or tags are invalid. The error text says why.";
     BAD_PRODUCER: InvalidArgument, CannotWork, "The producer ID is 0. Omit it to have the server assign one.";
@@ -133,6 +134,9 @@ reasons! {
     HAND_OVER_FAILED: FailedPrecondition, DidNotHappen | MayHaveHappened, "The leadership transfer failed. The error text says why.";
     HEADER_NOT_ALLOWED: InvalidArgument, CannotWork, "A header requests a feature that the stream does not allow, such as a TTL. The error text names the setting.";
     IN_FLIGHT: FailedPrecondition, DidNotHappen, "A conflicting operation is in progress and must finish first. The error text names it.";
+    ISSUER_DIFFERS: AlreadyExists, CannotWork, "An issuer with this name exists with different settings, or was removed after the backup.";
+    ISSUER_NOT_FOUND: NotFound, CannotWork, "The issuer does not exist. List the issuers with `mainstem issuer ls`.";
+    ISSUER_UNREACHABLE: FailedPrecondition, DidNotHappen, "The node could not fetch the keys of the issuer. The error text says why.";
     KEY_CONTENDED: Aborted, DidNotHappen, "The key changed repeatedly while the condition of a write was being checked. Retry.";
     KEY_NOT_FOUND: NotFound, CannotWork, "The key has no value in this bucket: it was never set, was deleted or has expired.";
     LAST_ADMINISTRATOR: FailedPrecondition, CannotWork, "A closed cluster needs an enabled administrator with a valid \
@@ -205,7 +209,7 @@ reasons! {
         messages, so the stream stays unavailable. Repeat the restore, or remove the stream.";
     REVISION_MISMATCH: Aborted, CannotWork, "The stream was modified concurrently. `actual` holds its current revision.";
     ROLE_DIFFERS: AlreadyExists, CannotWork, "A role with this name exists with different grants.";
-    ROLE_IN_USE: FailedPrecondition, CannotWork, "The role cannot be deleted while users have it. The error text names them.";
+    ROLE_IN_USE: FailedPrecondition, CannotWork, "The role cannot be deleted while users or the groups of an issuer have it. The error text names them.";
     ROLE_NOT_FOUND: NotFound, CannotWork, "The role does not exist. List the roles with `mainstem role ls`.";
     ROLLUP_TOO_LARGE: FailedPrecondition, CannotWork | DidNotHappen, "The rollup would replace more messages than \
         `trim_batches_max` allows. Publish the message without the rollup header, then purge its subject up to its \
@@ -248,6 +252,7 @@ reasons! {
     SUBJECT_NOT_IN_STREAM: InvalidArgument, CannotWork, "The stream does not accept this subject.";
     TIER_UNAVAILABLE: Unavailable, DidNotHappen, "The store for [offloaded messages](../operate/tiering.md#the-store-fails) cannot be used now. Retry later.";
     TIMED_OUT: DeadlineExceeded, MayHaveHappened, "The client's deadline expired before the request completed.";
+    TOKEN_EXPIRED: Unauthenticated, DidNotHappen, "The token has expired. Retry with a new token.";
     TOO_LATE_TO_REPEAT: FailedPrecondition, MayHaveHappened, "An earlier attempt may have been stored, and \
         `duplicate_window` has passed since then. A retry could store a duplicate.";
     TOO_MANY_CONNECTIONS: ResourceExhausted, DidNotHappen, "The node has reached `limits.connections_max`. Use another node, or open fewer connections.";

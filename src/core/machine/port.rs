@@ -232,11 +232,12 @@ pub enum MetaKind {
     AuditEvent = 11,
     /// The streams of linked clusters, and claims on names.
     Directory = 12,
+    Issuer = 13,
 }
 
 impl MetaKind {
     /// Every kind. A replica loads only the records of the kinds in this list.
-    pub const ALL: [MetaKind; 12] = [
+    pub const ALL: [MetaKind; 13] = [
         MetaKind::Cluster,
         MetaKind::Node,
         MetaKind::Group,
@@ -249,5 +250,6 @@ impl MetaKind {
         MetaKind::Audit,
         MetaKind::AuditEvent,
         MetaKind::Directory,
+        MetaKind::Issuer,
     ];
 }

@@ -1,10 +1,12 @@
 //! Parses and merges grants, defines the built-in roles, and builds the commands that error messages suggest.
 
 mod commands;
+mod credential;
 mod grant;
 mod grant_set;
 
-pub use commands::{grant_command, role_command};
+pub use commands::{grant_command, quote, role_command};
+pub use credential::{credential_id, credential_name, token_match, token_match_id};
 pub use grant::{Actions, Grant, GrantError, action_name, normalise_grant};
 pub use grant_set::{GrantSet, RevokeError};
 

@@ -19,6 +19,9 @@ const _ = grpc.SupportPackageIsVersion7
 type AccessServiceClient interface {
 	// Returns the caller's identity and effective grants.
 	WhoAmI(ctx context.Context, in *WhoAmIRequest, opts ...grpc.CallOption) (*WhoAmIResponse, error)
+	// Moves running sessions to the credential of this call, so that they outlive the key or token that opened them.
+	// Send it on the sessions' connection, because it affects only the node that receives it.
+	RenewSessions(ctx context.Context, in *RenewSessionsRequest, opts ...grpc.CallOption) (*RenewSessionsResponse, error)
 	// Changes the access mode. Closing a cluster requires that this call is authenticated as an enabled administrator.
 	SetAccessMode(ctx context.Context, in *SetAccessModeRequest, opts ...grpc.CallOption) (*SetAccessModeResponse, error)
 	// Returns the requests that were denied, or would have been denied in a closed cluster.
@@ -35,8 +38,13 @@ type AccessServiceClient interface {
 	CreateRole(ctx context.Context, in *CreateRoleRequest, opts ...grpc.CallOption) (*CreateRoleResponse, error)
 	ListRoles(ctx context.Context, in *ListRolesRequest, opts ...grpc.CallOption) (*ListRolesResponse, error)
 	UpdateRole(ctx context.Context, in *UpdateRoleRequest, opts ...grpc.CallOption) (*UpdateRoleResponse, error)
-	// Deletes a role. Fails with ROLE_IN_USE while a user has it.
+	// Deletes a role. Fails with ROLE_IN_USE while a user has it, or an issuer gives it to a group.
 	DeleteRole(ctx context.Context, in *DeleteRoleRequest, opts ...grpc.CallOption) (*DeleteRoleResponse, error)
+	// Registers or replaces an issuer of tokens. If its keys are discovered, the receiving node fetches them first.
+	SetIssuer(ctx context.Context, in *SetIssuerRequest, opts ...grpc.CallOption) (*SetIssuerResponse, error)
+	ListIssuers(ctx context.Context, in *ListIssuersRequest, opts ...grpc.CallOption) (*ListIssuersResponse, error)
+	// Deletes an issuer, and ends the sessions of its tokens. Users keep the credentials that name it.
+	DeleteIssuer(ctx context.Context, in *DeleteIssuerRequest, opts ...grpc.CallOption) (*DeleteIssuerResponse, error)
 	// Replaces the quota of a namespace. A quota without limits removes it.
 	SetNamespaceQuota(ctx context.Context, in *SetNamespaceQuotaRequest, opts ...grpc.CallOption) (*SetNamespaceQuotaResponse, error)
 	ListNamespaceQuotas(ctx context.Context, in *ListNamespaceQuotasRequest, opts ...grpc.CallOption) (*ListNamespaceQuotasResponse, error)
@@ -53,6 +61,15 @@ func NewAccessServiceClient(cc grpc.ClientConnInterface) AccessServiceClient {
 func (c *accessServiceClient) WhoAmI(ctx context.Context, in *WhoAmIRequest, opts ...grpc.CallOption) (*WhoAmIResponse, error) {
 	out := new(WhoAmIResponse)
 	err := c.cc.Invoke(ctx, "/mainstem.v1.AccessService/WhoAmI", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *accessServiceClient) RenewSessions(ctx context.Context, in *RenewSessionsRequest, opts ...grpc.CallOption) (*RenewSessionsResponse, error) {
+	out := new(RenewSessionsResponse)
+	err := c.cc.Invoke(ctx, "/mainstem.v1.AccessService/RenewSessions", in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -158,6 +175,33 @@ func (c *accessServiceClient) DeleteRole(ctx context.Context, in *DeleteRoleRequ
 	return out, nil
 }
 
+func (c *accessServiceClient) SetIssuer(ctx context.Context, in *SetIssuerRequest, opts ...grpc.CallOption) (*SetIssuerResponse, error) {
+	out := new(SetIssuerResponse)
+	err := c.cc.Invoke(ctx, "/mainstem.v1.AccessService/SetIssuer", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *accessServiceClient) ListIssuers(ctx context.Context, in *ListIssuersRequest, opts ...grpc.CallOption) (*ListIssuersResponse, error) {
+	out := new(ListIssuersResponse)
+	err := c.cc.Invoke(ctx, "/mainstem.v1.AccessService/ListIssuers", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *accessServiceClient) DeleteIssuer(ctx context.Context, in *DeleteIssuerRequest, opts ...grpc.CallOption) (*DeleteIssuerResponse, error) {
+	out := new(DeleteIssuerResponse)
+	err := c.cc.Invoke(ctx, "/mainstem.v1.AccessService/DeleteIssuer", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *accessServiceClient) SetNamespaceQuota(ctx context.Context, in *SetNamespaceQuotaRequest, opts ...grpc.CallOption) (*SetNamespaceQuotaResponse, error) {
 	out := new(SetNamespaceQuotaResponse)
 	err := c.cc.Invoke(ctx, "/mainstem.v1.AccessService/SetNamespaceQuota", in, out, opts...)
@@ -182,6 +226,9 @@ func (c *accessServiceClient) ListNamespaceQuotas(ctx context.Context, in *ListN
 type AccessServiceServer interface {
 	// Returns the caller's identity and effective grants.
 	WhoAmI(context.Context, *WhoAmIRequest) (*WhoAmIResponse, error)
+	// Moves running sessions to the credential of this call, so that they outlive the key or token that opened them.
+	// Send it on the sessions' connection, because it affects only the node that receives it.
+	RenewSessions(context.Context, *RenewSessionsRequest) (*RenewSessionsResponse, error)
 	// Changes the access mode. Closing a cluster requires that this call is authenticated as an enabled administrator.
 	SetAccessMode(context.Context, *SetAccessModeRequest) (*SetAccessModeResponse, error)
 	// Returns the requests that were denied, or would have been denied in a closed cluster.
@@ -198,8 +245,13 @@ type AccessServiceServer interface {
 	CreateRole(context.Context, *CreateRoleRequest) (*CreateRoleResponse, error)
 	ListRoles(context.Context, *ListRolesRequest) (*ListRolesResponse, error)
 	UpdateRole(context.Context, *UpdateRoleRequest) (*UpdateRoleResponse, error)
-	// Deletes a role. Fails with ROLE_IN_USE while a user has it.
+	// Deletes a role. Fails with ROLE_IN_USE while a user has it, or an issuer gives it to a group.
 	DeleteRole(context.Context, *DeleteRoleRequest) (*DeleteRoleResponse, error)
+	// Registers or replaces an issuer of tokens. If its keys are discovered, the receiving node fetches them first.
+	SetIssuer(context.Context, *SetIssuerRequest) (*SetIssuerResponse, error)
+	ListIssuers(context.Context, *ListIssuersRequest) (*ListIssuersResponse, error)
+	// Deletes an issuer, and ends the sessions of its tokens. Users keep the credentials that name it.
+	DeleteIssuer(context.Context, *DeleteIssuerRequest) (*DeleteIssuerResponse, error)
 	// Replaces the quota of a namespace. A quota without limits removes it.
 	SetNamespaceQuota(context.Context, *SetNamespaceQuotaRequest) (*SetNamespaceQuotaResponse, error)
 	ListNamespaceQuotas(context.Context, *ListNamespaceQuotasRequest) (*ListNamespaceQuotasResponse, error)
@@ -212,6 +264,9 @@ type UnimplementedAccessServiceServer struct {
 
 func (UnimplementedAccessServiceServer) WhoAmI(context.Context, *WhoAmIRequest) (*WhoAmIResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method WhoAmI not implemented")
+}
+func (UnimplementedAccessServiceServer) RenewSessions(context.Context, *RenewSessionsRequest) (*RenewSessionsResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method RenewSessions not implemented")
 }
 func (UnimplementedAccessServiceServer) SetAccessMode(context.Context, *SetAccessModeRequest) (*SetAccessModeResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method SetAccessMode not implemented")
@@ -246,6 +301,15 @@ func (UnimplementedAccessServiceServer) UpdateRole(context.Context, *UpdateRoleR
 func (UnimplementedAccessServiceServer) DeleteRole(context.Context, *DeleteRoleRequest) (*DeleteRoleResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method DeleteRole not implemented")
 }
+func (UnimplementedAccessServiceServer) SetIssuer(context.Context, *SetIssuerRequest) (*SetIssuerResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method SetIssuer not implemented")
+}
+func (UnimplementedAccessServiceServer) ListIssuers(context.Context, *ListIssuersRequest) (*ListIssuersResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method ListIssuers not implemented")
+}
+func (UnimplementedAccessServiceServer) DeleteIssuer(context.Context, *DeleteIssuerRequest) (*DeleteIssuerResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method DeleteIssuer not implemented")
+}
 func (UnimplementedAccessServiceServer) SetNamespaceQuota(context.Context, *SetNamespaceQuotaRequest) (*SetNamespaceQuotaResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method SetNamespaceQuota not implemented")
 }
@@ -279,6 +343,24 @@ func _AccessService_WhoAmI_Handler(srv interface{}, ctx context.Context, dec fun
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AccessServiceServer).WhoAmI(ctx, req.(*WhoAmIRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AccessService_RenewSessions_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RenewSessionsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AccessServiceServer).RenewSessions(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/mainstem.v1.AccessService/RenewSessions",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AccessServiceServer).RenewSessions(ctx, req.(*RenewSessionsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -481,6 +563,60 @@ func _AccessService_DeleteRole_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AccessService_SetIssuer_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetIssuerRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AccessServiceServer).SetIssuer(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/mainstem.v1.AccessService/SetIssuer",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AccessServiceServer).SetIssuer(ctx, req.(*SetIssuerRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AccessService_ListIssuers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListIssuersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AccessServiceServer).ListIssuers(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/mainstem.v1.AccessService/ListIssuers",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AccessServiceServer).ListIssuers(ctx, req.(*ListIssuersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AccessService_DeleteIssuer_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeleteIssuerRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AccessServiceServer).DeleteIssuer(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/mainstem.v1.AccessService/DeleteIssuer",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AccessServiceServer).DeleteIssuer(ctx, req.(*DeleteIssuerRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AccessService_SetNamespaceQuota_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(SetNamespaceQuotaRequest)
 	if err := dec(in); err != nil {
@@ -526,6 +662,10 @@ var _AccessService_serviceDesc = grpc.ServiceDesc{
 			Handler:    _AccessService_WhoAmI_Handler,
 		},
 		{
+			MethodName: "RenewSessions",
+			Handler:    _AccessService_RenewSessions_Handler,
+		},
+		{
 			MethodName: "SetAccessMode",
 			Handler:    _AccessService_SetAccessMode_Handler,
 		},
@@ -568,6 +708,18 @@ var _AccessService_serviceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DeleteRole",
 			Handler:    _AccessService_DeleteRole_Handler,
+		},
+		{
+			MethodName: "SetIssuer",
+			Handler:    _AccessService_SetIssuer_Handler,
+		},
+		{
+			MethodName: "ListIssuers",
+			Handler:    _AccessService_ListIssuers_Handler,
+		},
+		{
+			MethodName: "DeleteIssuer",
+			Handler:    _AccessService_DeleteIssuer_Handler,
 		},
 		{
 			MethodName: "SetNamespaceQuota",

@@ -131,8 +131,11 @@ limits! {
     GRANTS_MAX: usize = 128, "grants_max", "Grants per user or role, after grants on the same streams are merged. A `PREFIX*` pattern covers many streams with one grant.";
     GRANT_SUBJECTS_MAX: usize = 64, "grant_subjects_max", "Subject filters per grant. Each may be matched against every published message.";
     GRANTS_BYTES_MAX: usize = 16_384, "grants_bytes_max", "Total size of the grants of a user or role. Every node keeps them in memory.";
-    CREDENTIALS_MAX: usize = 16, "credentials_max", "API keys and certificate names per user, including expired ones.";
-    CREDENTIAL_TEXT_BYTES_MAX: usize = 255, "credential_text_bytes_max", "Length of a certificate name, or of the description of a credential.";
+    CREDENTIALS_MAX: usize = 16, "credentials_max", "API keys, certificate names and token matches per user, including expired ones.";
+    CREDENTIAL_TEXT_BYTES_MAX: usize = 255, "credential_text_bytes_max", "Length of a certificate name, of the value of a token match, or of the description of a credential.";
+    ISSUERS_MAX: usize = 32, "issuers_max", "Issuers of tokens. They are listed in one response.";
+    ISSUER_BYTES_MAX: usize = 49_152, "issuer_bytes_max", "Size of an issuer's settings, and of its keys. Every node keeps them in memory.";
+    TOKEN_BYTES_MAX: usize = 16_384, "token_bytes_max", "Length of a token. It is sent with every request.";
     NAMESPACE_QUOTAS_MAX: usize = 1_000, "namespace_quotas_max", "Namespaces that have a quota. They are listed in one response.";
     AUDIT_PENDING_MAX: usize = 10_000, "audit_pending_max", "Audit events that the catalog holds until they are in the \
         audit stream. At the limit, it rejects most changes that users request.";

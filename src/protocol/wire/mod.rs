@@ -13,6 +13,7 @@ pub mod losses;
 pub mod options;
 mod pending;
 pub mod successor;
+pub mod token;
 pub mod topics;
 pub mod unary;
 mod version;
@@ -34,6 +35,8 @@ pub const CLUSTER_ID_HEADER: &str = "mainstem-cluster-id";
 /// The request header with the comma-separated IDs and names of the clusters that the client has used. A node rejects the request
 /// unless its cluster is one of them, or is linked to one.
 pub const KNOWN_CLUSTERS_HEADER: &str = "mainstem-known-clusters";
+/// The request header with a random secret, by which `RenewSessions` finds the session.
+pub const RENEWAL_ID_HEADER: &str = "mainstem-renewal-id";
 
 /// The request header that asks the node to forward the request to the named linked cluster.
 pub const CLUSTER_HEADER: &str = "mainstem-cluster";

@@ -12,7 +12,7 @@ from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypedDict
 
-from mainstem.access import ApiKey, is_loopback
+from mainstem.access import Bearer, is_loopback
 from mainstem.certificates import Certificates, Pem
 from mainstem.errors import invalid
 from mainstem.messages import Span, span_us
@@ -57,9 +57,11 @@ class ClientSettings(TypedDict, total=False):
     key: str | None
     """The API key. Without TLS, it is sent only to loopback addresses."""
     key_file: str | Path | None
-    """A file that contains the API key. It is read once, when the client is created."""
+    """A file that contains the API key. It is read again every second, and running sessions move to a new key."""
+    token_file: str | Path | None
+    """Like `key_file`, for a token of a registered issuer, such as a Kubernetes service-account token."""
     insecure_key: bool
-    """Send the API key without TLS to any address. Use this only on a trusted network."""
+    """Send the API key or token without TLS to any address. Use this only on a trusted network."""
     tls: bool
     """Use TLS. The other TLS settings imply it."""
     tls_ca: Pem
@@ -91,7 +93,7 @@ class Config:
     cluster: str
     consistency: str
     """The name of a `mainstem.v1.Consistency`."""
-    key: ApiKey | None
+    key: Bearer | None
     insecure_key: bool
     credentials: Certificates | None
     server_name: str | None
@@ -111,6 +113,7 @@ class Config:
         consistency: Consistency = "linearizable",
         key: str | None = None,
         key_file: str | Path | None = None,
+        token_file: str | Path | None = None,
         insecure_key: bool = False,
         tls: bool = False,
         tls_ca: Pem | None = None,
@@ -147,7 +150,7 @@ class Config:
             namespace=namespace,
             cluster=cluster,
             consistency=f"CONSISTENCY_{consistency.upper()}",
-            key=_api_key(key, key_file),
+            key=_bearer(key, key_file, token_file),
             insecure_key=insecure_key,
             credentials=credentials,
             server_name=tls_server_name,
@@ -180,12 +183,16 @@ def _tracer() -> Tracer:
     return Tracer()
 
 
-def _api_key(key: str | None, key_file: str | Path | None) -> ApiKey | None:
+def _bearer(key: str | None, key_file: str | Path | None, token_file: str | Path | None) -> Bearer | None:
+    if token_file is not None:
+        if key is not None or key_file is not None:
+            raise invalid("token_file cannot be given together with key or key_file")
+        return Bearer.token_file(token_file)
     if key_file is None:
-        return None if key is None else ApiKey.parse(key)
+        return None if key is None else Bearer.key(key)
     if key is not None:
         raise invalid("key and key_file cannot be given together")
-    return ApiKey.read(key_file)
+    return Bearer.key_file(key_file)
 
 
 def _addresses(servers: str | Iterable[str]) -> tuple[str, ...]:

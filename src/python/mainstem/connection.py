@@ -252,11 +252,20 @@ class Connection(Live):
         self._addresses.append(Address(name, given=False))
         return self._addresses[-1]
 
-    def check_rejection(self, address: Address, error: MainstemError) -> MainstemError:
-        """Makes the rejection of a key retryable if only other servers have accepted the key.
+    def credential_generation(self) -> int:
+        """Returns a number that changes with the contents of the key or token file."""
+        return self.config.key.reload() if self.config.key else 0
 
-        The configured addresses can include another region, in which the key is not valid.
+    def check_rejection(self, address: Address, error: MainstemError, generation: int) -> MainstemError:
+        """Makes the rejection of a key retryable if its file has changed, or if only other servers have accepted it.
+
+        `generation` is that of the rejected key. The configured addresses can include another region, in which the key
+        is not valid.
         """
+        if error.reason == "BAD_CREDENTIAL" and self.config.key and self.config.key.reload(0.0) != generation:
+            return Unavailable(
+                error.message, reason=error.reason, retry=Retry.DID_NOT_HAPPEN, code=StatusCode.UNAVAILABLE
+            )
         only_others_accepted = bool(self._accepted) and address.name not in self._accepted
         if error.reason != "BAD_CREDENTIAL" or not address.given or not only_others_accepted:
             return error
@@ -383,7 +392,7 @@ class Connection(Live):
             )
         return link.channel
 
-    def _metadata(self, address: Address, *, here: bool = False) -> tuple[tuple[str, str], ...]:
+    def metadata(self, address: Address, *, here: bool = False) -> tuple[tuple[str, str], ...]:
         """Returns the request headers. They name the intended clusters, so that other clusters reject the request."""
         headers = [self.config.key.header] if self.config.key else []
         if self._known_clusters:
@@ -406,11 +415,12 @@ class Connection(Live):
             request_serializer=method.request.SerializeToString,
             response_deserializer=method.answer.FromString,
         )
+        generation = self.credential_generation()
         try:
-            answer: A = await call(request, timeout=timeout, metadata=self._metadata(address, here=here))
+            answer: A = await call(request, timeout=timeout, metadata=self.metadata(address, here=here))
             return answer
         except grpc.aio.AioRpcError as error:
-            raise self._closed_or(self.check_rejection(address, error_of_rpc(error))) from None
+            raise self._closed_or(self.check_rejection(address, error_of_rpc(error), generation)) from None
         except asyncio.CancelledError:
             # Closing the channel cancels its calls.
             if self._closed:
@@ -573,7 +583,7 @@ class Connection(Live):
             except MainstemError as error:
                 self.move_on(address, error)
                 raise
-            await session.start(channel, method, first, (*self._metadata(address), *session_metadata()))
+            await session.start(channel, method, first, (*self.metadata(address), *session_metadata()))
             answer = await within(session.receive(), self.config.timeout)
         except BaseException as error:
             if isinstance(error, asyncio.TimeoutError) and not isinstance(error, MainstemError):

@@ -44,6 +44,7 @@ _GATEWAY = _V1 + "GatewayService/"
 
 SERVER_INFO = Unary(_V1 + "ServerService/GetServerInfo", admin.GetServerInfoRequest, admin.GetServerInfoResponse)
 WHO_AM_I = Unary(_V1 + "AccessService/WhoAmI", access.WhoAmIRequest, access.WhoAmIResponse)
+RENEW_SESSIONS = Unary(_V1 + "AccessService/RenewSessions", access.RenewSessionsRequest, access.RenewSessionsResponse)
 
 CREATE_STREAM = Unary(_STREAMS + "CreateStream", admin.CreateStreamRequest, admin.CreateStreamResponse)
 ENSURE_STREAM = Unary(_STREAMS + "EnsureStream", admin.CreateStreamRequest, admin.CreateStreamResponse)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import secrets
 import time
+import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic
 
@@ -13,6 +15,7 @@ import grpc
 from grpc import StatusCode
 
 from mainstem import rpc
+from mainstem.access import RELOAD_INTERVAL
 from mainstem.channels import Address, Link
 from mainstem.errors import AccessDenied, Closed, MainstemError, Retry, Unavailable, closed, error_of_rpc, lost
 from mainstem.rpc import A, Q
@@ -27,6 +30,7 @@ PROBE_DELAY = 1.5
 # How many consecutive probes must overtake a first write to show that its call is queued. The first probe may be older
 # than the write, and the others must together need more iterations of the event loop than the write does.
 _OVERTAKING_PROBES = 3
+_RENEW_TIMEOUT = 5.0
 _WRITE_ERRORS = (grpc.aio.AioRpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
 
 
@@ -59,6 +63,9 @@ class Session(Generic[Q, A]):
         self._reading: asyncio.Future[Any] | None = None
         self._waiting_since = 0.0
         self._probe: asyncio.Task[bool] | None = None
+        # The generations of the credential when the session was opened, and when it was last renewed.
+        self._generation = self._renewed = connection.credential_generation()
+        self._renewing: asyncio.Task[None] | None = None
         link.sessions.add(self)
 
     async def start(
@@ -66,6 +73,10 @@ class Session(Generic[Q, A]):
     ) -> None:
         """Starts the call and sends its first frame."""
         stub = channel.stream_stream(method.path, method.request.SerializeToString, method.answer.FromString)
+        if (key := self._connection.config.key) and key.can_change:
+            renewal_id = secrets.token_hex(16)
+            metadata = (*metadata, ("mainstem-renewal-id", renewal_id))
+            self._renewing = asyncio.create_task(self._keep_renewed(weakref.ref(self), channel, renewal_id))
         call = self._call = stub(metadata=metadata)
 
         async def write() -> None:
@@ -79,6 +90,33 @@ class Session(Generic[Q, A]):
         finally:
             writing.cancel()
         self._is_started = True
+
+    @staticmethod
+    async def _keep_renewed(owner: weakref.ref[Session[Q, A]], channel: grpc.aio.Channel, renewal_id: str) -> None:
+        """Moves a session to each new key or token. The reference is weak, so that an abandoned session still ends."""
+        while True:
+            await asyncio.sleep(RELOAD_INTERVAL)
+            session = owner()
+            if session is None or not await session._renew(channel, renewal_id):
+                return
+            del session
+
+    async def _renew(self, channel: grpc.aio.Channel, renewal_id: str) -> bool:
+        """Sends the current credential if it is new. Returns False if no later attempt can succeed."""
+        if (generation := self._connection.credential_generation()) == self._renewed:
+            return True
+        method, metadata = rpc.RENEW_SESSIONS, self._connection.metadata(self.address, here=True)
+        try:
+            call = channel.unary_unary(method.path, method.request.SerializeToString, method.answer.FromString)
+            await call(method.request(renewal_id=renewal_id), timeout=_RENEW_TIMEOUT, metadata=metadata)
+        except grpc.aio.UsageError:
+            # The channel is closed.
+            return False
+        except grpc.aio.AioRpcError as error:
+            # The new key may not be registered yet.
+            return error.code() is not StatusCode.UNIMPLEMENTED
+        self._renewed = generation
+        return True
 
     async def _check_queued(self, writing: asyncio.Task[None]) -> None:
         """Returns when a slow first write completes. Raises an error if later calls to the same server overtake it.
@@ -154,7 +192,8 @@ class Session(Generic[Q, A]):
             try:
                 response: A = reading.result()
             except grpc.aio.AioRpcError as error:
-                raise self.failed(self._connection.check_rejection(self.address, error_of_rpc(error))) from None
+                failure = self._connection.check_rejection(self.address, error_of_rpc(error), self._generation)
+                raise self.failed(failure) from None
             except asyncio.CancelledError:
                 raise self.failed(lost("the session was cancelled")) from None
             if response is grpc.aio.EOF:
@@ -189,6 +228,9 @@ class Session(Generic[Q, A]):
     def cancel(self) -> None:
         self.is_over = True
         self._link.sessions.discard(self)
+        if self._renewing is not None:
+            self._renewing.cancel()
+            self._renewing = None
         reading, call, self._reading, self._call = self._reading, self._call, None, None
         if reading is not None and not reading.cancel() and not reading.cancelled():
             # Marks a failure as retrieved, so that asyncio does not log it.

@@ -1,4 +1,13 @@
 //! The access modes in which a node's listeners are safe.
+//!
+//! One check enforces them: `Control::current_access` returns nothing in a forbidden mode, so every request fails. The node
+//! exits once a read barrier has confirmed the mode. The other checks only report the conflict earlier:
+//!
+//! | Moment | Check |
+//! |---|---|
+//! | Start | The node reads its catalog without opening the store for writing. After a conflict, it also reads the unapplied log, and asks the other nodes, because the mode may have changed since. |
+//! | Join | The member states the mode in the handshake. |
+//! | `SetAccessMode` | The receiving node asks all nodes before it proposes the change. |
 
 use std::net::SocketAddr;
 

@@ -1,9 +1,19 @@
 //! Copies users between clusters that share them. The catalog leader long-polls each such cluster for changes.
+//!
+//! After a change, it reads all users in pages, and commits the differences.
+//!
+//! - The home node runs a read barrier before each page, so a stale node cannot bring back a revoked key.
+//! - Each entry is conditional on the link's previous entry, so a former leader's delayed proposal cannot either.
+//! - A page deletes only copies that came from the same cluster ID. A rebuilt home therefore deletes nothing.
+//! - The response has the IDs of the latest 1,024 revoked keys. Each cluster that repeats a revocation passes it on. It keeps
+//!   its last administrator's key, and fails `cluster health` until it has another.
+//! - A home that stops sharing sends an empty list. A home that rejects the call counts as unreachable, and its copies stay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -15,7 +25,7 @@ use crate::control::{AdminError, Origin};
 use crate::machine::meta::{AccessView, CARRY_USERS_MAX, check_carried_user};
 use crate::model::access::split_user_name;
 use crate::service::{ServiceError, drained};
-use crate::wire::access::redacted;
+use crate::wire::access::{redacted, token_match};
 use crate::wire::internal::meta_command::Op;
 use crate::wire::{internal as pb, v1};
 
@@ -45,6 +55,7 @@ struct Copied {
     revoked_keys: Vec<String>,
     /// The last key that this cluster had revoked before the pass.
     last_revoked_here: Option<String>,
+    accepts_tokens: bool,
 }
 
 pub(crate) fn on_behalf_of(cluster: &str) -> Origin {
@@ -164,6 +175,10 @@ impl Gateway {
             }
             (pb::UserList::Own | pb::UserList::Orphaned | pb::UserList::Effective, _) => response.shared = false,
         }
+        // An older cluster would not carry a user with a credential that it does not know.
+        for user in response.users.iter_mut().filter(|_| !request.accepts_tokens) {
+            user.credentials.retain(|held| token_match(held).is_none());
+        }
         Ok(response)
     }
 
@@ -275,9 +290,16 @@ impl Gateway {
             command.deleted = copies.map(|copy| copy.user.name().to_owned()).collect();
             return self.commit_copies(&mut command).await;
         }
-        let mut request = pb::ShareUsersRequest::default();
+        let accepts_tokens = Feature::Tokens.is_active(self.local.control.view().feature_level());
+        let mut request = pb::ShareUsersRequest {
+            accepts_tokens,
+            ..pb::ShareUsersRequest::default()
+        };
         let last_revoked_here = access.revoked_keys().last().cloned();
-        if copied.revision == command.base_revision && copied.last_revoked_here == last_revoked_here {
+        if copied.revision == command.base_revision
+            && copied.last_revoked_here == last_revoked_here
+            && copied.accepts_tokens == accepts_tokens
+        {
             request.version.clone_from(&copied.version);
         }
         let mut page = self.request_users(cluster, request.clone()).await?;
@@ -307,6 +329,7 @@ impl Gateway {
                     revision,
                     revoked_keys: page.revoked_keys,
                     last_revoked_here,
+                    accepts_tokens,
                 };
                 return Ok(());
             }

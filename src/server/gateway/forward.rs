@@ -23,7 +23,7 @@ use crate::base::retry::cause;
 use crate::base::{boxed, error_chain, metric_names as names, reason};
 use crate::service::{Credentials, Permission, RequestContext, Service, ServiceError, drained};
 use crate::wire::v1::AccessMode;
-use crate::wire::{CLUSTER_HEADER, CLUSTER_ID_HEADER, KNOWN_CLUSTERS_HEADER};
+use crate::wire::{CLUSTER_HEADER, CLUSTER_ID_HEADER, KNOWN_CLUSTERS_HEADER, RENEWAL_ID_HEADER};
 
 /// Only the public protocol is forwarded. The internal gateway service runs with the authority of the link.
 const PUBLIC_PATH_PREFIX: &str = "/mainstem.v1.";
@@ -106,9 +106,23 @@ async fn forward_to(forwarder: &Forwarder, cluster: &str, mut request: Request) 
     let Forwarder { gateway, service } = forwarder;
     // A client that has reached the wrong cluster must not receive an error about its key.
     service.check_cluster_id(request.headers())?;
-    let credentials = Credentials::from_http(request.headers(), request.extensions());
-    let context = service.authenticate(credentials).await?;
+    let context = match request.extensions().get::<RequestContext>() {
+        // This node has routed the call, and its credential may have been renewed since.
+        Some(context) => context.without_held(),
+        None => {
+            let credentials = Credentials::from_http(request.headers(), request.extensions());
+            service.authenticate(credentials).await?
+        }
+    };
+    context.offer_renewal(request.headers())?;
     context.hold(Permission::Connect)?;
+    if context.has_only_roles() {
+        let message = format!(
+            "the token selects roles instead of a user, and roles apply only in this cluster; connect to cluster \
+             {cluster:?} directly"
+        );
+        return Err(ServiceError::new(reason::PERMISSION_DENIED, message));
+    }
     let Some(link) = gateway.links.get(cluster) else {
         let known = gateway.links.names();
         let known = if known.is_empty() {
@@ -142,6 +156,7 @@ async fn forward_to(forwarder: &Forwarder, cluster: &str, mut request: Request) 
     headers.remove(CLUSTER_ID_HEADER);
     headers.remove(KNOWN_CLUSTERS_HEADER);
     headers.remove(AUTHORIZATION);
+    headers.remove(RENEWAL_ID_HEADER);
     headers.remove(COOKIE);
     caller::write(headers, &gateway.local.cluster_name, &caller);
     let channel = channel

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use kafka_protocol::messages::ApiKey;
+use kafka_protocol::messages::{ApiKey, SaslAuthenticateRequest};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWrite, BufReader, BufWriter};
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::sync::{OnceCell, Semaphore, oneshot};
@@ -20,7 +20,7 @@ use crate::base::net::Connection;
 use crate::error::{Code, Error, Result};
 use crate::fetch::{self, Cursors};
 use crate::frame::{Frame, Header, Response, flush_output};
-use crate::handshake::Handshake;
+use crate::handshake::{Handshake, Mechanism, login_response};
 use crate::produce::Pipelines;
 use crate::request::Request;
 use crate::service::{ClientConnection, RequestContext, drained};
@@ -61,6 +61,7 @@ async fn run(kafka: &Arc<Kafka>, socket: Connection, peer: SocketAddr) -> Result
         established = handshake.run(&mut socket) => established?,
         () = drained(&mut draining) => return Ok(()),
     };
+    context.allow_renewal();
     let (_session, listed) = (context.open_connection()?, ClientConnection::new(Some(peer)));
     kafka
         .service
@@ -71,7 +72,7 @@ async fn run(kafka: &Arc<Kafka>, socket: Connection, peer: SocketAddr) -> Result
     let read = async {
         // The writer continues, because dropping a response would abandon its records.
         Ok(tokio::select! {
-            result = read_requests(kafka, &context, BufReader::new(input), frame.map(|frame| (header, frame)), responses) => result,
+            result = read_requests(kafka, &handshake, &context, BufReader::new(input), frame.map(|frame| (header, frame)), responses) => result,
             () = drained(&mut draining) => Ok(()),
         })
     };
@@ -111,6 +112,7 @@ async fn flush_unless_ready<T>(output: &mut (impl AsyncWrite + Unpin), next: imp
 
 async fn read_requests(
     kafka: &Arc<Kafka>,
+    handshake: &Handshake<'_>,
     context: &RequestContext,
     mut input: impl AsyncBufRead + Unpin,
     mut first: Option<(Header, Frame)>,
@@ -132,6 +134,10 @@ async fn read_requests(
                 read_request(kafka, &mut input).await?
             }
         };
+        if header.key == ApiKey::SaslHandshake {
+            reauthenticate(handshake, context, (header, frame), &mut input, &responses).await?;
+            continue;
+        }
         let request = Request {
             kafka,
             service: &kafka.service,
@@ -165,6 +171,40 @@ async fn read_requests(
         }
         cursors.prune();
     }
+}
+
+/// Repeats the SASL exchange that `frame` starts, and moves the connection to the new credential.
+async fn reauthenticate(
+    handshake: &Handshake<'_>,
+    context: &RequestContext,
+    (header, mut frame): (Header, Frame),
+    input: &mut (impl AsyncBufRead + Unpin),
+    responses: &Responses,
+) -> Result<()> {
+    let (mechanism, response) = Mechanism::negotiate(&frame.decode(header.version)?);
+    drop(frame);
+    send(responses, header.respond(&response)?).await?;
+    let mechanism = mechanism.map_err(|error| error.code)?;
+    let (header, mut frame) = read_request(handshake.kafka, input).await?;
+    if header.key != ApiKey::SaslAuthenticate {
+        let why = "SaslAuthenticate must follow SaslHandshake";
+        return Err(Error::new(Code::IllegalSaslState, why));
+    }
+    let request: SaslAuthenticateRequest = frame.decode(header.version)?;
+    let newer = handshake.log_in(mechanism, &request.auth_bytes).await;
+    let renewed = newer.and_then(|newer| match context.renew(&newer) {
+        Ok(()) => Ok(newer),
+        Err(error) => Err(Error::new(Code::SaslAuthenticationFailed, error.message)),
+    });
+    if let Some(response) = login_response(&renewed) {
+        send(responses, header.respond(&response)?).await?;
+    }
+    renewed.map(drop)
+}
+
+async fn send(responses: &Responses, response: Response) -> Result<()> {
+    let sent = responses.send(std::future::ready(Ok(response)).boxed()).await;
+    sent.map_err(|_| Code::NetworkException.into())
 }
 
 async fn read_request(kafka: &Kafka, input: &mut (impl AsyncBufRead + Unpin)) -> Result<(Header, Frame)> {

@@ -1,4 +1,7 @@
 //! The start of a connection: version discovery and SASL.
+//!
+//! The response to a token states its remaining lifetime. The client then repeats the exchange on the same connection with a
+//! new token (KIP-368), or is disconnected shortly after the expiry.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,7 +12,7 @@ use kafka_protocol::messages::{
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use crate::base::{Principal, RetryClass};
+use crate::base::{Principal, RetryClass, reason};
 use crate::connection::IDLE_TIMEOUT;
 use crate::error::{Code, Error, Result, code, status};
 use crate::frame::{Frame, Header, Response};
@@ -19,7 +22,52 @@ use crate::{Kafka, api};
 
 /// Time that an unknown client of a closed cluster has for authentication.
 const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(15);
-const MECHANISM: &str = "PLAIN";
+const PLAIN: &str = "PLAIN";
+const OAUTHBEARER: &str = "OAUTHBEARER";
+
+#[derive(Clone, Copy)]
+pub enum Mechanism {
+    Plain,
+    OauthBearer,
+}
+
+impl Mechanism {
+    /// Returns the mechanism that a client has requested, and the response to the request.
+    pub fn negotiate(request: &SaslHandshakeRequest) -> (Result<Self>, SaslHandshakeResponse) {
+        let mechanism = match request.mechanism.as_str() {
+            PLAIN => Ok(Self::Plain),
+            OAUTHBEARER => Ok(Self::OauthBearer),
+            other => Err(Error::new(
+                Code::UnsupportedSaslMechanism,
+                format!("SASL mechanism {other:?} is not supported; use PLAIN with an API key, or OAUTHBEARER"),
+            )),
+        };
+        let response = SaslHandshakeResponse::default()
+            .with_error_code(code(&mechanism))
+            .with_mechanisms(vec![PLAIN.into(), OAUTHBEARER.into()]);
+        (mechanism, response)
+    }
+}
+
+/// Returns the response to `SaslAuthenticate`, or `None` after a temporary failure. Clients never retry after an error
+/// response, but they do after a disconnection.
+pub fn login_response(context: &Result<RequestContext>) -> Option<SaslAuthenticateResponse> {
+    if matches!(context, Err(error) if error.code != Code::SaslAuthenticationFailed) {
+        return None;
+    }
+    let mut response = SaslAuthenticateResponse::default();
+    (response.error_code, response.error_message) = status(context);
+    // 0 means that the session does not expire.
+    let lifetime = context.as_ref().ok().and_then(RequestContext::token_lifetime);
+    response.session_lifetime_ms = lifetime.map_or(0, |lifetime| (lifetime.as_millis() as i64).max(1));
+    Some(response)
+}
+
+/// Returns the value `auth` of an OAUTHBEARER message (RFC 7628). The authorization ID and extensions are ignored.
+fn bearer_value(message: &[u8]) -> Option<&str> {
+    let mut pairs = str::from_utf8(message).ok()?.split('\x01').skip(1);
+    pairs.find_map(|pair| pair.strip_prefix("auth="))
+}
 
 pub struct Handshake<'a> {
     pub kafka: &'a Kafka,
@@ -71,22 +119,13 @@ impl Handshake<'_> {
         header: &Header,
         request: SaslHandshakeRequest,
     ) -> Result<RequestContext> {
-        let accepted = match request.mechanism.as_str() {
-            MECHANISM => Ok(()),
-            other => Err(Error::new(
-                Code::UnsupportedSaslMechanism,
-                format!("SASL mechanism {other:?} is not supported; use PLAIN with an API key"),
-            )),
-        };
-        let response = SaslHandshakeResponse::default()
-            .with_error_code(code(&accepted))
-            .with_mechanisms(vec![MECHANISM.into()]);
+        let (mechanism, response) = Mechanism::negotiate(&request);
         header.respond(&response)?.write_and_flush(socket).await?;
-        accepted.map_err(|error| error.code)?;
+        let mechanism = mechanism.map_err(|error| error.code)?;
         let mut frame = Frame::read(socket, None).await?;
         if header.version == 0 {
             // In this version, the tokens have no headers.
-            let context = self.log_in(&frame.bytes).await?;
+            let context = self.log_in(mechanism, &frame.bytes).await?;
             Response::from(bytes::BytesMut::zeroed(4))
                 .write_and_flush(socket)
                 .await?;
@@ -99,23 +138,41 @@ impl Handshake<'_> {
                 "SaslAuthenticate must follow SaslHandshake",
             ));
         }
-        let context = self
-            .log_in(&frame.decode::<SaslAuthenticateRequest>(header.version)?.auth_bytes)
-            .await;
-        // Clients never retry after an error response, but they do after a disconnection.
-        if context
-            .as_ref()
-            .err()
-            .is_none_or(|error| error.code == Code::SaslAuthenticationFailed)
-        {
-            let mut response = SaslAuthenticateResponse::default();
-            (response.error_code, response.error_message) = status(&context);
+        let request: SaslAuthenticateRequest = frame.decode(header.version)?;
+        let context = self.log_in(mechanism, &request.auth_bytes).await;
+        if let Some(response) = login_response(&context) {
             header.respond(&response)?.write_and_flush(socket).await?;
         }
         context
     }
 
-    async fn log_in(&self, token: &[u8]) -> Result<RequestContext> {
+    pub async fn log_in(&self, mechanism: Mechanism, message: &[u8]) -> Result<RequestContext> {
+        match mechanism {
+            Mechanism::Plain => self.log_in_plain(message).await,
+            Mechanism::OauthBearer => self.log_in_bearer(message).await,
+        }
+    }
+
+    /// This token cannot be meant for a proxy, so the client never falls back to its certificate or to `anonymous`.
+    async fn log_in_bearer(&self, message: &[u8]) -> Result<RequestContext> {
+        let failed = |why: &str| Error::new(Code::SaslAuthenticationFailed, why);
+        let value = bearer_value(message).ok_or_else(|| failed("the OAUTHBEARER message has no value `auth`"))?;
+        let credentials = Credentials {
+            principal: &Principal::Anonymous,
+            authorization: Some(value.as_bytes()),
+            session: None,
+            peer: Some(self.peer.ip()),
+        };
+        let context = admit(self.kafka.service.authenticate(credentials).await)?;
+        if context.is_anonymous() {
+            return Err(failed(
+                "the token's issuer is not registered in this cluster; `mainstem issuer ls` lists the issuers",
+            ));
+        }
+        Ok(context)
+    }
+
+    async fn log_in_plain(&self, token: &[u8]) -> Result<RequestContext> {
         let parts = Vec::from_iter(str::from_utf8(token).unwrap_or_default().splitn(4, '\0'));
         let (user, password) = match parts[..] {
             [acts_as, user, password] if acts_as.is_empty() || acts_as == user => (user, password),
@@ -153,7 +210,8 @@ impl Handshake<'_> {
 
 fn admit(identified: Result<RequestContext, ServiceError>) -> Result<RequestContext> {
     match identified.and_then(|context| context.require(Permission::Connect).map(|()| context)) {
-        Err(error) if error.retry == RetryClass::CannotWork => {
+        // Kafka also reports an expired token in this way.
+        Err(error) if error.retry == RetryClass::CannotWork || error.reason == reason::TOKEN_EXPIRED => {
             Err(Error::new(Code::SaslAuthenticationFailed, error.message))
         }
         result => Ok(result?),

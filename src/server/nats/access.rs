@@ -1,4 +1,9 @@
 //! The permissions of core NATS subjects. They belong to no stream, so they need a grant on the stream pattern `*`.
+//!
+//! A push consumer sends from the shard's leader, but only a subscriber's node knows the subscriber's user. In a closed
+//! cluster, the leader sends a page only after some node has confirmed that a subscriber may receive all of its subjects.
+//! That costs one round trip unless the subscriber is local. A node whose members of a queue group decline a message passes
+//! it to another node. If the last worker is revoked while a page is in flight, the effect is that of a disconnect.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

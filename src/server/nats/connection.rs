@@ -104,6 +104,7 @@ async fn watch(nats: &Nats, client: &Client, forwarder: &Arc<Forwarder>, mut url
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
     pings.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut revoked, mut unanswered, mut last_input) = (pin!(client.access.context.revoked()), 0, client.started);
+    let mut expired = pin!(client.access.context.token_expired());
     let send_info = || {
         if client.options.protocol > Some(0) {
             client.send(&nats.info_frame(client.options.framing, client.id, client.peer, None));
@@ -120,6 +121,8 @@ async fn watch(nats: &Nats, client: &Client, forwarder: &Arc<Forwarder>, mut url
                 client.outbox.abort(&error_frame(AUTHORIZATION_VIOLATION));
                 return;
             }
+            // The protocol cannot renew a token. No error is sent, because some clients would not reconnect after one.
+            () = &mut expired => return,
             () = client.has_exhausted.notified() => client.remove_exhausted(),
             Ok(()) = access.changed() => client.remove_denied(),
             Ok(()) = deliver_subjects.changed() => {

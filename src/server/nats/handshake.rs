@@ -20,6 +20,7 @@ use crate::base::RetryClass;
 use crate::base::io::PeerStream;
 use crate::base::net::Connection;
 use crate::service::{Credentials, Permission, RequestContext, ServiceError};
+use crate::wire::token::is_token;
 use crate::wire::v1::AccessMode;
 
 /// Time limit for each of the TLS handshake, the WebSocket upgrade and `CONNECT`.
@@ -66,6 +67,11 @@ enum HandshakeError {
     Unauthorized,
     #[error("{AUTHORIZATION_VIOLATION}: JWTs are not supported; use a password, an API key or an nkey")]
     Jwt,
+    #[error("{AUTHORIZATION_VIOLATION}: {0}")]
+    InvalidToken(String),
+    /// Clients stop reconnecting after repeated authorization violations, so this text is not one.
+    #[error("{0}")]
+    RetryToken(String),
     /// The connection is closed without an error, so that the client tries another node.
     #[error("closed")]
     Closed,
@@ -235,7 +241,18 @@ impl Nats {
             session: None,
             peer: Some(peer.ip()),
         };
-        Ok(self.service.authenticate(credentials).await?)
+        self.service.authenticate(credentials).await.map_err(|error| {
+            if !secret.is_some_and(is_token) {
+                return error.into();
+            }
+            // Clients take a single quote for the end of the text.
+            let why = error.message.replace('\'', "\"").replace(char::is_control, " ");
+            if error.retry == RetryClass::CannotWork {
+                HandshakeError::InvalidToken(why)
+            } else {
+                HandshakeError::RetryToken(why)
+            }
+        })
     }
 }
 

@@ -2,6 +2,8 @@
 //! alone.
 
 pub const CONTROL_LINE_MAX: usize = 4_096;
+/// `CONNECT` can contain a token of 16 KiB.
+const CONNECT_LINE_MAX: usize = CONTROL_LINE_MAX + 16_384;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation<'a> {
@@ -42,8 +44,12 @@ pub enum ProtocolError {
 
 /// Parses the first operation of `input`, and returns it with its length. Returns `None` if more input is needed.
 pub fn parse(input: &[u8], payload_max: usize) -> Result<Option<(Operation<'_>, usize)>, ProtocolError> {
-    let Some(end) = memchr::memchr(b'\n', &input[..input.len().min(CONTROL_LINE_MAX)]) else {
-        return if input.len() < CONTROL_LINE_MAX {
+    let is_connect = input
+        .first_chunk::<7>()
+        .is_some_and(|verb| verb.eq_ignore_ascii_case(b"CONNECT"));
+    let line_max = if is_connect { CONNECT_LINE_MAX } else { CONTROL_LINE_MAX };
+    let Some(end) = memchr::memchr(b'\n', &input[..input.len().min(line_max)]) else {
+        return if input.len() < line_max {
             Ok(None)
         } else {
             Err(ProtocolError::ControlLineTooLong)
@@ -147,6 +153,12 @@ mod tests {
         assert_eq!(parse(b"HPUB a 9 8\r\n", PAYLOAD_MAX), Err(ProtocolError::Malformed));
         assert_eq!(
             parse(&[b'P'; CONTROL_LINE_MAX], PAYLOAD_MAX),
+            Err(ProtocolError::ControlLineTooLong)
+        );
+        let connect = |bytes: usize| format!("CONNECT {}\r\n", "x".repeat(bytes));
+        assert!(matches!(parse(connect(17_000).as_bytes(), 0), Ok(Some(_))));
+        assert_eq!(
+            parse(connect(CONNECT_LINE_MAX).as_bytes(), 0),
             Err(ProtocolError::ControlLineTooLong)
         );
     }

@@ -375,6 +375,7 @@ impl RunningEngine {
         work.spawn("disk alarm", disk_alarm);
         work.spawn("read memory", service.read.clone().watch_memory(work.token()));
         work.spawn("namespace quotas", service.namespace_quota.clone().run(work.token()));
+        work.spawn_cancellable("issuer keys", service.clone().refresh_issuers());
         work.spawn("stream metrics", service.stream_metrics.clone().run(work.token()));
         if config.console.enabled {
             work.spawn_cancellable("console history", service.overview.clone().record_history());

@@ -109,6 +109,7 @@ impl Admission {
     /// its stream, so the session itself must [hold](RequestContext::hold) the permission for that stream.
     pub fn open_session(&self, context: &RequestContext, kind: SessionKind) -> Result<SessionPermit, ServiceError> {
         self.ensure_accepting(context, Permission::Connect)?;
+        context.require_unexpired()?;
         let user = context.open_session()?;
         let open = metrics::gauge!(API_OPEN_SESSIONS, "kind" => kind.label());
         open.increment(1.0);

@@ -44,6 +44,7 @@ mod tombstones;
 
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::placement::ClusterShape;
@@ -58,7 +59,7 @@ use crate::wire::v1::{AccessMode, StreamSpec, StreamState};
 use access::AccessRules;
 pub use access::{
     ADMIN_USER, AccessView, Account, CARRY_USERS_MAX, LinkScope, Resource, RoleView, Route, UserView,
-    check_access_command, check_carried_user,
+    check_access_command, check_carried_user, needs_tokens,
 };
 pub use audit::{
     AUDIT_BATCH_MAX, AUDIT_RESERVE, AUDIT_TRIM_MAX, AuditQueue, audit_replicas_due, bounded_event, protected_namespace,
@@ -155,6 +156,7 @@ impl MetaMachine {
                 MetaKind::Access => machine.access.load_record(key, bytes)?,
                 MetaKind::User => machine.access.load_user(bytes)?,
                 MetaKind::Role => machine.access.load_role(bytes)?,
+                MetaKind::Issuer => machine.access.load_issuer(bytes)?,
                 MetaKind::NamespaceQuota => machine.access.load_quota(bytes)?,
                 MetaKind::Audit => Arc::make_mut(&mut machine.audit).load_record(bytes)?,
                 MetaKind::AuditEvent => Arc::make_mut(&mut machine.audit).load_event(bytes)?,
@@ -299,6 +301,9 @@ impl MetaMachine {
         if access::adds_password(op) {
             self.cluster.require(FrozenRule::Passwords)?;
         }
+        if needs_tokens(op) {
+            self.cluster.require(Feature::Tokens)?;
+        }
         audit::check_protection(&self.cluster, &self.nodes, &self.groups, &self.streams, op)
     }
 
@@ -370,6 +375,9 @@ impl MetaMachine {
             Op::CreateRole(role) => self.access.create_role(sink, role),
             Op::UpdateRole(update) => self.access.update_role(sink, update),
             Op::DeleteRole(name) => self.access.delete_role(sink, name),
+            Op::SetIssuer(request) => self.access.set_issuer(sink, request),
+            Op::RefreshIssuer(refresh) => self.access.refresh_issuer(sink, refresh),
+            Op::DeleteIssuer(name) => self.access.delete_issuer(sink, name),
             Op::SetNamespaceQuota(quota) => self.access.set_namespace_quota(sink, quota),
             Op::RecoverAdmin(key) => self.recover_admin(sink, time_us, key),
             Op::RecordAudit(record) => self.record_audit(sink, command, record),

@@ -219,6 +219,15 @@ pub enum MetaRejection {
     /// The role cannot be deleted while users have it.
     #[error("role {name:?} is in use; first remove it from these users: {users}")]
     RoleInUse { name: String, users: String },
+    /// The settings or keys of an issuer are invalid.
+    #[error("{why}")]
+    BadIssuer { why: String },
+    /// No such issuer.
+    #[error("there is no issuer {name:?}")]
+    IssuerNotFound { name: String },
+    /// An issuer with the same name has different settings, or a restored issuer was removed.
+    #[error("{why}")]
+    IssuerDiffers { why: String },
     /// The grant or role to remove is not there.
     #[error("{why}")]
     NotGranted { why: String },
@@ -298,6 +307,9 @@ impl MetaRejection {
             MetaRejection::RoleNotFound { .. } => reason::ROLE_NOT_FOUND,
             MetaRejection::RoleDiffers { .. } => reason::ROLE_DIFFERS,
             MetaRejection::RoleInUse { .. } => reason::ROLE_IN_USE,
+            MetaRejection::BadIssuer { .. } => reason::BAD_ISSUER,
+            MetaRejection::IssuerNotFound { .. } => reason::ISSUER_NOT_FOUND,
+            MetaRejection::IssuerDiffers { .. } => reason::ISSUER_DIFFERS,
             MetaRejection::NotGranted { .. } => reason::NOT_GRANTED,
             MetaRejection::CredentialNotFound { .. } => reason::CREDENTIAL_NOT_FOUND,
             MetaRejection::CredentialTaken { .. } => reason::CREDENTIAL_TAKEN,

@@ -232,6 +232,11 @@ pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
         // The ID of the quarantined stream is unique to the request.
         Op::SetAside(set) => return digest_of(15, &set.aside_id),
         Op::EnsureAuditStream(ensure) => return digest_of(16, &ensure.stream_id),
+        // Each attempt fetches the keys again.
+        Op::SetIssuer(request) => {
+            let settings = request.issuer.as_ref().map(|issuer| issuer.settings().encode_to_vec());
+            return xxhash_rust::xxh3::xxh3_64(&[vec![17], settings.unwrap_or_default()].concat());
+        }
         Op::SetClusterVersion(_)
         | Op::Migrate(_)
         | Op::UpdateSettings(_)
@@ -271,6 +276,8 @@ pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
         | Op::CreateRole(_)
         | Op::UpdateRole(_)
         | Op::DeleteRole(_)
+        | Op::RefreshIssuer(_)
+        | Op::DeleteIssuer(_)
         | Op::SetNamespaceQuota(_)
         | Op::RecoverAdmin(_)
         | Op::RecordAudit(_)

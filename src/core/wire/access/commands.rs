@@ -8,7 +8,7 @@ use crate::wire::spec::DEFAULT_NAMESPACE;
 use crate::wire::v1::{self, Action};
 
 /// Quotes a word for a POSIX shell, unless it needs no quotes.
-fn quote(word: &str) -> Cow<'_, str> {
+pub fn quote(word: &str) -> Cow<'_, str> {
     let quoted = shlex::Quoter::new().allow_nul(true).quote(word);
     quoted.expect("only NUL cannot be quoted")
 }

@@ -47,11 +47,12 @@ class Grant(_message.Message):
     def __init__(self, actions: _Optional[_Iterable[_Union[Action, str]]] = ..., namespace: _Optional[str] = ..., stream: _Optional[str] = ..., subjects: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Credential(_message.Message):
-    __slots__ = ("id", "key_sha256", "certificate_name", "nkey", "expires_us", "description", "created_us")
+    __slots__ = ("id", "key_sha256", "certificate_name", "nkey", "token", "expires_us", "description", "created_us")
     ID_FIELD_NUMBER: _ClassVar[int]
     KEY_SHA256_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_NAME_FIELD_NUMBER: _ClassVar[int]
     NKEY_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_US_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     CREATED_US_FIELD_NUMBER: _ClassVar[int]
@@ -59,10 +60,87 @@ class Credential(_message.Message):
     key_sha256: bytes
     certificate_name: str
     nkey: str
+    token: TokenMatch
     expires_us: int
     description: str
     created_us: int
-    def __init__(self, id: _Optional[str] = ..., key_sha256: _Optional[bytes] = ..., certificate_name: _Optional[str] = ..., nkey: _Optional[str] = ..., expires_us: _Optional[int] = ..., description: _Optional[str] = ..., created_us: _Optional[int] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., key_sha256: _Optional[bytes] = ..., certificate_name: _Optional[str] = ..., nkey: _Optional[str] = ..., token: _Optional[_Union[TokenMatch, _Mapping]] = ..., expires_us: _Optional[int] = ..., description: _Optional[str] = ..., created_us: _Optional[int] = ...) -> None: ...
+
+class TokenMatch(_message.Message):
+    __slots__ = ("issuer", "claim", "value")
+    ISSUER_FIELD_NUMBER: _ClassVar[int]
+    CLAIM_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    issuer: str
+    claim: str
+    value: str
+    def __init__(self, issuer: _Optional[str] = ..., claim: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+
+class Issuer(_message.Message):
+    __slots__ = ("name", "url", "audiences", "discovery_url", "jwks", "kubernetes", "ca_pem", "lifetime_max_us", "refresh_interval_us", "groups_claim", "group_roles", "carried_from", "client_id", "scopes", "state")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    URL_FIELD_NUMBER: _ClassVar[int]
+    AUDIENCES_FIELD_NUMBER: _ClassVar[int]
+    DISCOVERY_URL_FIELD_NUMBER: _ClassVar[int]
+    JWKS_FIELD_NUMBER: _ClassVar[int]
+    KUBERNETES_FIELD_NUMBER: _ClassVar[int]
+    CA_PEM_FIELD_NUMBER: _ClassVar[int]
+    LIFETIME_MAX_US_FIELD_NUMBER: _ClassVar[int]
+    REFRESH_INTERVAL_US_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_CLAIM_FIELD_NUMBER: _ClassVar[int]
+    GROUP_ROLES_FIELD_NUMBER: _ClassVar[int]
+    CARRIED_FROM_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    SCOPES_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    url: str
+    audiences: _containers.RepeatedScalarFieldContainer[str]
+    discovery_url: str
+    jwks: str
+    kubernetes: bool
+    ca_pem: str
+    lifetime_max_us: int
+    refresh_interval_us: int
+    groups_claim: str
+    group_roles: _containers.RepeatedCompositeFieldContainer[GroupRole]
+    carried_from: _containers.RepeatedScalarFieldContainer[str]
+    client_id: str
+    scopes: _containers.RepeatedScalarFieldContainer[str]
+    state: IssuerState
+    def __init__(self, name: _Optional[str] = ..., url: _Optional[str] = ..., audiences: _Optional[_Iterable[str]] = ..., discovery_url: _Optional[str] = ..., jwks: _Optional[str] = ..., kubernetes: bool = ..., ca_pem: _Optional[str] = ..., lifetime_max_us: _Optional[int] = ..., refresh_interval_us: _Optional[int] = ..., groups_claim: _Optional[str] = ..., group_roles: _Optional[_Iterable[_Union[GroupRole, _Mapping]]] = ..., carried_from: _Optional[_Iterable[str]] = ..., client_id: _Optional[str] = ..., scopes: _Optional[_Iterable[str]] = ..., state: _Optional[_Union[IssuerState, _Mapping]] = ...) -> None: ...
+
+class GroupRole(_message.Message):
+    __slots__ = ("group", "role")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    role: str
+    def __init__(self, group: _Optional[str] = ..., role: _Optional[str] = ...) -> None: ...
+
+class IssuerState(_message.Message):
+    __slots__ = ("url", "keys", "fetched_us", "authorization_endpoint", "token_endpoint", "device_authorization_endpoint")
+    URL_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    FETCHED_US_FIELD_NUMBER: _ClassVar[int]
+    AUTHORIZATION_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
+    DEVICE_AUTHORIZATION_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
+    url: str
+    keys: _containers.RepeatedCompositeFieldContainer[SigningKey]
+    fetched_us: int
+    authorization_endpoint: str
+    token_endpoint: str
+    device_authorization_endpoint: str
+    def __init__(self, url: _Optional[str] = ..., keys: _Optional[_Iterable[_Union[SigningKey, _Mapping]]] = ..., fetched_us: _Optional[int] = ..., authorization_endpoint: _Optional[str] = ..., token_endpoint: _Optional[str] = ..., device_authorization_endpoint: _Optional[str] = ...) -> None: ...
+
+class SigningKey(_message.Message):
+    __slots__ = ("id", "jwk")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    JWK_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    jwk: str
+    def __init__(self, id: _Optional[str] = ..., jwk: _Optional[str] = ...) -> None: ...
 
 class UserQuota(_message.Message):
     __slots__ = ("sessions", "publish_bytes_per_second", "read_bytes_per_second")
@@ -127,7 +205,7 @@ class WhoAmIRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class WhoAmIResponse(_message.Message):
-    __slots__ = ("user", "credential_id", "roles", "grants", "mode", "expires_us", "quota")
+    __slots__ = ("user", "credential_id", "roles", "grants", "mode", "expires_us", "quota", "token_subject")
     USER_FIELD_NUMBER: _ClassVar[int]
     CREDENTIAL_ID_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
@@ -135,6 +213,7 @@ class WhoAmIResponse(_message.Message):
     MODE_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_US_FIELD_NUMBER: _ClassVar[int]
     QUOTA_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_SUBJECT_FIELD_NUMBER: _ClassVar[int]
     user: str
     credential_id: str
     roles: _containers.RepeatedScalarFieldContainer[str]
@@ -142,7 +221,20 @@ class WhoAmIResponse(_message.Message):
     mode: AccessMode
     expires_us: int
     quota: UserQuota
-    def __init__(self, user: _Optional[str] = ..., credential_id: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., mode: _Optional[_Union[AccessMode, str]] = ..., expires_us: _Optional[int] = ..., quota: _Optional[_Union[UserQuota, _Mapping]] = ...) -> None: ...
+    token_subject: str
+    def __init__(self, user: _Optional[str] = ..., credential_id: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., mode: _Optional[_Union[AccessMode, str]] = ..., expires_us: _Optional[int] = ..., quota: _Optional[_Union[UserQuota, _Mapping]] = ..., token_subject: _Optional[str] = ...) -> None: ...
+
+class RenewSessionsRequest(_message.Message):
+    __slots__ = ("renewal_id",)
+    RENEWAL_ID_FIELD_NUMBER: _ClassVar[int]
+    renewal_id: str
+    def __init__(self, renewal_id: _Optional[str] = ...) -> None: ...
+
+class RenewSessionsResponse(_message.Message):
+    __slots__ = ("renewed",)
+    RENEWED_FIELD_NUMBER: _ClassVar[int]
+    renewed: int
+    def __init__(self, renewed: _Optional[int] = ...) -> None: ...
 
 class SetAccessModeRequest(_message.Message):
     __slots__ = ("mode", "request_id")
@@ -357,6 +449,52 @@ class DeleteRoleRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., request_id: _Optional[str] = ...) -> None: ...
 
 class DeleteRoleResponse(_message.Message):
+    __slots__ = ("propagation",)
+    PROPAGATION_FIELD_NUMBER: _ClassVar[int]
+    propagation: Propagation
+    def __init__(self, propagation: _Optional[_Union[Propagation, _Mapping]] = ...) -> None: ...
+
+class SetIssuerRequest(_message.Message):
+    __slots__ = ("issuer", "request_id", "replace", "restored")
+    ISSUER_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    REPLACE_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_FIELD_NUMBER: _ClassVar[int]
+    issuer: Issuer
+    request_id: str
+    replace: bool
+    restored: bool
+    def __init__(self, issuer: _Optional[_Union[Issuer, _Mapping]] = ..., request_id: _Optional[str] = ..., replace: bool = ..., restored: bool = ...) -> None: ...
+
+class SetIssuerResponse(_message.Message):
+    __slots__ = ("issuer", "existed", "propagation")
+    ISSUER_FIELD_NUMBER: _ClassVar[int]
+    EXISTED_FIELD_NUMBER: _ClassVar[int]
+    PROPAGATION_FIELD_NUMBER: _ClassVar[int]
+    issuer: Issuer
+    existed: bool
+    propagation: Propagation
+    def __init__(self, issuer: _Optional[_Union[Issuer, _Mapping]] = ..., existed: bool = ..., propagation: _Optional[_Union[Propagation, _Mapping]] = ...) -> None: ...
+
+class ListIssuersRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ListIssuersResponse(_message.Message):
+    __slots__ = ("issuers",)
+    ISSUERS_FIELD_NUMBER: _ClassVar[int]
+    issuers: _containers.RepeatedCompositeFieldContainer[Issuer]
+    def __init__(self, issuers: _Optional[_Iterable[_Union[Issuer, _Mapping]]] = ...) -> None: ...
+
+class DeleteIssuerRequest(_message.Message):
+    __slots__ = ("name", "request_id")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    request_id: str
+    def __init__(self, name: _Optional[str] = ..., request_id: _Optional[str] = ...) -> None: ...
+
+class DeleteIssuerResponse(_message.Message):
     __slots__ = ("propagation",)
     PROPAGATION_FIELD_NUMBER: _ClassVar[int]
     propagation: Propagation

@@ -19,6 +19,11 @@ class AccessServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_access__pb2.WhoAmIRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_access__pb2.WhoAmIResponse.FromString,
                 )
+        self.RenewSessions = channel.unary_unary(
+                '/mainstem.v1.AccessService/RenewSessions',
+                request_serializer=mainstem_dot_v1_dot_access__pb2.RenewSessionsRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_access__pb2.RenewSessionsResponse.FromString,
+                )
         self.SetAccessMode = channel.unary_unary(
                 '/mainstem.v1.AccessService/SetAccessMode',
                 request_serializer=mainstem_dot_v1_dot_access__pb2.SetAccessModeRequest.SerializeToString,
@@ -74,6 +79,21 @@ class AccessServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_access__pb2.DeleteRoleRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_access__pb2.DeleteRoleResponse.FromString,
                 )
+        self.SetIssuer = channel.unary_unary(
+                '/mainstem.v1.AccessService/SetIssuer',
+                request_serializer=mainstem_dot_v1_dot_access__pb2.SetIssuerRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_access__pb2.SetIssuerResponse.FromString,
+                )
+        self.ListIssuers = channel.unary_unary(
+                '/mainstem.v1.AccessService/ListIssuers',
+                request_serializer=mainstem_dot_v1_dot_access__pb2.ListIssuersRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_access__pb2.ListIssuersResponse.FromString,
+                )
+        self.DeleteIssuer = channel.unary_unary(
+                '/mainstem.v1.AccessService/DeleteIssuer',
+                request_serializer=mainstem_dot_v1_dot_access__pb2.DeleteIssuerRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_access__pb2.DeleteIssuerResponse.FromString,
+                )
         self.SetNamespaceQuota = channel.unary_unary(
                 '/mainstem.v1.AccessService/SetNamespaceQuota',
                 request_serializer=mainstem_dot_v1_dot_access__pb2.SetNamespaceQuotaRequest.SerializeToString,
@@ -91,6 +111,14 @@ class AccessServiceServicer(object):
 
     def WhoAmI(self, request, context):
         """Returns the caller's identity and effective grants.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RenewSessions(self, request, context):
+        """Moves running sessions to the credential of this call, so that they outlive the key or token that opened them.
+        Send it on the sessions' connection, because it affects only the node that receives it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -163,7 +191,27 @@ class AccessServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteRole(self, request, context):
-        """Deletes a role. Fails with ROLE_IN_USE while a user has it.
+        """Deletes a role. Fails with ROLE_IN_USE while a user has it, or an issuer gives it to a group.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetIssuer(self, request, context):
+        """Registers or replaces an issuer of tokens. If its keys are discovered, the receiving node fetches them first.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListIssuers(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteIssuer(self, request, context):
+        """Deletes an issuer, and ends the sessions of its tokens. Users keep the credentials that name it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -189,6 +237,11 @@ def add_AccessServiceServicer_to_server(servicer, server):
                     servicer.WhoAmI,
                     request_deserializer=mainstem_dot_v1_dot_access__pb2.WhoAmIRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_access__pb2.WhoAmIResponse.SerializeToString,
+            ),
+            'RenewSessions': grpc.unary_unary_rpc_method_handler(
+                    servicer.RenewSessions,
+                    request_deserializer=mainstem_dot_v1_dot_access__pb2.RenewSessionsRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_access__pb2.RenewSessionsResponse.SerializeToString,
             ),
             'SetAccessMode': grpc.unary_unary_rpc_method_handler(
                     servicer.SetAccessMode,
@@ -245,6 +298,21 @@ def add_AccessServiceServicer_to_server(servicer, server):
                     request_deserializer=mainstem_dot_v1_dot_access__pb2.DeleteRoleRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_access__pb2.DeleteRoleResponse.SerializeToString,
             ),
+            'SetIssuer': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetIssuer,
+                    request_deserializer=mainstem_dot_v1_dot_access__pb2.SetIssuerRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_access__pb2.SetIssuerResponse.SerializeToString,
+            ),
+            'ListIssuers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListIssuers,
+                    request_deserializer=mainstem_dot_v1_dot_access__pb2.ListIssuersRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_access__pb2.ListIssuersResponse.SerializeToString,
+            ),
+            'DeleteIssuer': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteIssuer,
+                    request_deserializer=mainstem_dot_v1_dot_access__pb2.DeleteIssuerRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_access__pb2.DeleteIssuerResponse.SerializeToString,
+            ),
             'SetNamespaceQuota': grpc.unary_unary_rpc_method_handler(
                     servicer.SetNamespaceQuota,
                     request_deserializer=mainstem_dot_v1_dot_access__pb2.SetNamespaceQuotaRequest.FromString,
@@ -279,6 +347,23 @@ class AccessService(object):
         return grpc.experimental.unary_unary(request, target, '/mainstem.v1.AccessService/WhoAmI',
             mainstem_dot_v1_dot_access__pb2.WhoAmIRequest.SerializeToString,
             mainstem_dot_v1_dot_access__pb2.WhoAmIResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def RenewSessions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.AccessService/RenewSessions',
+            mainstem_dot_v1_dot_access__pb2.RenewSessionsRequest.SerializeToString,
+            mainstem_dot_v1_dot_access__pb2.RenewSessionsResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -466,6 +551,57 @@ class AccessService(object):
         return grpc.experimental.unary_unary(request, target, '/mainstem.v1.AccessService/DeleteRole',
             mainstem_dot_v1_dot_access__pb2.DeleteRoleRequest.SerializeToString,
             mainstem_dot_v1_dot_access__pb2.DeleteRoleResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def SetIssuer(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.AccessService/SetIssuer',
+            mainstem_dot_v1_dot_access__pb2.SetIssuerRequest.SerializeToString,
+            mainstem_dot_v1_dot_access__pb2.SetIssuerResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def ListIssuers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.AccessService/ListIssuers',
+            mainstem_dot_v1_dot_access__pb2.ListIssuersRequest.SerializeToString,
+            mainstem_dot_v1_dot_access__pb2.ListIssuersResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def DeleteIssuer(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.AccessService/DeleteIssuer',
+            mainstem_dot_v1_dot_access__pb2.DeleteIssuerRequest.SerializeToString,
+            mainstem_dot_v1_dot_access__pb2.DeleteIssuerResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -107,16 +107,18 @@ class ExportUsersResponse(_message.Message):
     def __init__(self, users: _Optional[_Iterable[_Union[_access_pb2.User, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class AccessBackup(_message.Message):
-    __slots__ = ("users", "roles", "quotas", "carried_users")
+    __slots__ = ("users", "roles", "quotas", "carried_users", "issuers")
     USERS_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
     QUOTAS_FIELD_NUMBER: _ClassVar[int]
     CARRIED_USERS_FIELD_NUMBER: _ClassVar[int]
+    ISSUERS_FIELD_NUMBER: _ClassVar[int]
     users: _containers.RepeatedCompositeFieldContainer[_access_pb2.User]
     roles: _containers.RepeatedCompositeFieldContainer[_access_pb2.Role]
     quotas: _containers.RepeatedCompositeFieldContainer[_access_pb2.NamespaceQuota]
     carried_users: _containers.RepeatedCompositeFieldContainer[_access_pb2.User]
-    def __init__(self, users: _Optional[_Iterable[_Union[_access_pb2.User, _Mapping]]] = ..., roles: _Optional[_Iterable[_Union[_access_pb2.Role, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[_access_pb2.NamespaceQuota, _Mapping]]] = ..., carried_users: _Optional[_Iterable[_Union[_access_pb2.User, _Mapping]]] = ...) -> None: ...
+    issuers: _containers.RepeatedCompositeFieldContainer[_access_pb2.Issuer]
+    def __init__(self, users: _Optional[_Iterable[_Union[_access_pb2.User, _Mapping]]] = ..., roles: _Optional[_Iterable[_Union[_access_pb2.Role, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[_access_pb2.NamespaceQuota, _Mapping]]] = ..., carried_users: _Optional[_Iterable[_Union[_access_pb2.User, _Mapping]]] = ..., issuers: _Optional[_Iterable[_Union[_access_pb2.Issuer, _Mapping]]] = ...) -> None: ...
 
 class BeginRestoreRequest(_message.Message):
     __slots__ = ("spec", "restore_key", "keep_settings", "original")

@@ -710,7 +710,7 @@ class ListClientsResponse(_message.Message):
     def __init__(self, clients: _Optional[_Iterable[_Union[ConnectedClient, _Mapping]]] = ..., omitted: _Optional[int] = ..., silent_nodes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ConnectedClient(_message.Message):
-    __slots__ = ("id", "node", "protocol", "user", "address", "name", "connected_us", "sessions", "consumers")
+    __slots__ = ("id", "node", "protocol", "user", "address", "name", "connected_us", "sessions", "consumers", "token_subject")
     ID_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
@@ -720,6 +720,7 @@ class ConnectedClient(_message.Message):
     CONNECTED_US_FIELD_NUMBER: _ClassVar[int]
     SESSIONS_FIELD_NUMBER: _ClassVar[int]
     CONSUMERS_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_SUBJECT_FIELD_NUMBER: _ClassVar[int]
     id: str
     node: str
     protocol: str
@@ -729,7 +730,8 @@ class ConnectedClient(_message.Message):
     connected_us: int
     sessions: int
     consumers: _containers.RepeatedCompositeFieldContainer[ClientConsumer]
-    def __init__(self, id: _Optional[str] = ..., node: _Optional[str] = ..., protocol: _Optional[str] = ..., user: _Optional[str] = ..., address: _Optional[str] = ..., name: _Optional[str] = ..., connected_us: _Optional[int] = ..., sessions: _Optional[int] = ..., consumers: _Optional[_Iterable[_Union[ClientConsumer, _Mapping]]] = ...) -> None: ...
+    token_subject: str
+    def __init__(self, id: _Optional[str] = ..., node: _Optional[str] = ..., protocol: _Optional[str] = ..., user: _Optional[str] = ..., address: _Optional[str] = ..., name: _Optional[str] = ..., connected_us: _Optional[int] = ..., sessions: _Optional[int] = ..., consumers: _Optional[_Iterable[_Union[ClientConsumer, _Mapping]]] = ..., token_subject: _Optional[str] = ...) -> None: ...
 
 class ClientConsumer(_message.Message):
     __slots__ = ("namespace", "stream", "name", "held", "ranges")

@@ -239,6 +239,9 @@ refusals! {
     RoleNotFound { name }
     RoleDiffers { name }
     RoleInUse { name, users }
+    BadIssuer { why }
+    IssuerNotFound { name }
+    IssuerDiffers { why }
     NotGranted { why }
     CredentialNotFound { user, id }
     CredentialTaken { what, user }

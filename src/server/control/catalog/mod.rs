@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use encode::outcome_from_pb;
@@ -24,7 +25,7 @@ use super::{AdminError, Origin, unexpected_response};
 use crate::base::RetryClass;
 use crate::base::boxed;
 use crate::error::{NO_QUORUM_PREFIX, NO_QUORUM_SUFFIX};
-use crate::machine::meta::{bounded_event, check_access_command, protected_namespace};
+use crate::machine::meta::{bounded_event, check_access_command, needs_tokens, protected_namespace};
 use crate::machine::{GroupOutcome, MetaOutcome, MetaRejection};
 use crate::model::access::SYSTEM_NAMESPACE;
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
@@ -149,6 +150,12 @@ impl Catalog {
     fn check_command(&self, op: &pb::meta_command::Op) -> Result<(), MetaRejection> {
         let view = &self.local.view;
         check_access_command(op)?;
+        if needs_tokens(op) && !Feature::Tokens.is_active(view.feature_level()) {
+            return Err(MetaRejection::UpgradeNeeded {
+                needed: Feature::Tokens.version(),
+                active: view.feature_level(),
+            });
+        }
         // The settings of a mirror or of a restored stream may come from a newer cluster.
         if let pb::meta_command::Op::CreateStream(pb::CreateStream { spec: Some(spec), .. })
         | pb::meta_command::Op::UpdateStream(pb::UpdateStream { spec: Some(spec), .. }) = op
@@ -501,6 +508,8 @@ fn ensure_request_id(command: &mut pb::MetaCommand) -> bool {
                 | Op::CreateRole(_)
                 | Op::UpdateRole(_)
                 | Op::DeleteRole(_)
+                | Op::SetIssuer(_)
+                | Op::DeleteIssuer(_)
                 | Op::SetNamespaceQuota(_)
                 | Op::RecordAudit(_)
         )

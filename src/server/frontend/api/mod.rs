@@ -129,7 +129,7 @@ async fn serve(State(api): State<Arc<Api>>, request: Request, next: Next) -> Res
     if finish.is_preflight {
         return finish.apply(cors::preflight(&head.headers));
     }
-    let response = match guard::check_api(&api.settings.console, finish.origin.is_some(), &head) {
+    let response = match guard::check_api(&api.service, &api.settings.console, finish.origin.is_some(), &head) {
         Ok(channel) => {
             head.extensions.insert(channel.principal);
             if let Some(peer) = channel.peer {

@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 
 use super::{Audience, Settings, plain};
 use crate::base::Principal;
-use crate::service::{Credentials, ServiceError};
+use crate::service::{Service, ServiceError};
 
 /// The connection on which a request arrived.
 #[derive(Debug, Clone)]
@@ -105,27 +105,41 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 }
 
 /// Checks the connection, host and origin of a request.
-pub(super) fn check(settings: &Settings, audience: Audience, head: &Parts) -> Result<Channel, Rejection> {
-    check_channel(settings, audience == Audience::Scraper, head, |authority| {
+pub(super) fn check(
+    service: &Service,
+    settings: &Settings,
+    audience: Audience,
+    head: &Parts,
+) -> Result<Channel, Rejection> {
+    check_channel(service, settings, audience == Audience::Scraper, head, |authority| {
         check_origin(settings, head, authority)
     })
 }
 
 /// Like [`check`], for the HTTP API. `is_listed` says whether `http.origins` contains the request's origin.
-pub(crate) fn check_api(settings: &Settings, is_listed: bool, head: &Parts) -> Result<Channel, Rejection> {
-    check_channel(settings, true, head, |authority| match text(&head.headers, "origin") {
-        Some(origin) if is_listed => Ok(origin.starts_with("https://")),
-        Some(origin) => {
-            check_origin(settings, head, authority).map_err(|_| Rejection::UnlistedOrigin(origin.to_owned()))
+pub(crate) fn check_api(
+    service: &Service,
+    settings: &Settings,
+    is_listed: bool,
+    head: &Parts,
+) -> Result<Channel, Rejection> {
+    check_channel(service, settings, true, head, |authority| {
+        match text(&head.headers, "origin") {
+            Some(origin) if is_listed => Ok(origin.starts_with("https://")),
+            Some(origin) => {
+                check_origin(settings, head, authority).map_err(|_| Rejection::UnlistedOrigin(origin.to_owned()))
+            }
+            None if is_foreign_site(&head.headers) => Err(Rejection::ForeignSite),
+            // Browsers send an origin with every request that can change anything.
+            None => Ok(settings.has_tls),
         }
-        None if is_foreign_site(&head.headers) => Err(Rejection::ForeignSite),
-        // Browsers send an origin with every request that can change anything.
-        None => Ok(settings.has_tls),
     })
 }
 
-/// `is_for_programs` lets a request with a key use any host name. `check_site` returns true if the browser uses HTTPS.
+/// `is_for_programs` lets a request with a key or a token use any host name. `check_site` returns true if the browser
+/// uses HTTPS.
 fn check_channel(
+    service: &Service,
     settings: &Settings,
     is_for_programs: bool,
     head: &Parts,
@@ -148,7 +162,7 @@ fn check_channel(
     let authority = authority.filter(|authority| !authority.as_str().contains('@'));
     let authority = authority.ok_or(Rejection::NoHost)?;
     let host = authority.host().trim_matches(['[', ']']).to_ascii_lowercase();
-    let has_key = Credentials::key_header(headers).is_some();
+    let has_key = service.own_authorization(headers).is_some();
     // Programs use whatever name their service discovery returns. A wrong key is rejected in every access mode.
     let is_program_with_key = is_for_programs && has_key;
     if !is_program_with_key && !is_own_host(settings, &host, local) {

@@ -130,7 +130,12 @@ async fn not_found(State(console): State<Arc<Console>>, request: Request) -> Res
     if !request.method().is_safe() && !is_grpc && !guard::is_from_browser(request.headers()) {
         return crate::api::not_found().await;
     }
-    if let Err(rejection) = guard::check(&console.settings, Audience::Public, &request.into_parts().0) {
+    if let Err(rejection) = guard::check(
+        &console.service,
+        &console.settings,
+        Audience::Public,
+        &request.into_parts().0,
+    ) {
         return rejection.into_response();
     }
     if !console.settings.enabled {
@@ -158,7 +163,7 @@ async fn respond(
     request: Request,
 ) -> Result<Response, Rejection> {
     let (head, body) = request.into_parts();
-    let channel = guard::check(&console.settings, route.audience, &head)?;
+    let channel = guard::check(&console.service, &console.settings, route.audience, &head)?;
     let label = console.service.overview.label();
     let cookie = session::SessionCookie::new(&label.cluster_id, console.settings.has_tls);
     let query = Fields::parse(head.uri.query().unwrap_or_default().as_bytes());
@@ -170,7 +175,7 @@ async fn respond(
     let token = cookie.find(&head.headers);
     let credentials = Credentials {
         principal: &channel.principal,
-        authorization: Credentials::key_header(&head.headers),
+        authorization: console.service.own_authorization(&head.headers),
         session: if is_public { None } else { token.as_deref() },
         peer: channel.peer,
     };

@@ -42,6 +42,7 @@ async fn admit(
     if path != WHO_AM_I_PATH {
         context.require(Permission::Connect)?;
     }
+    context.offer_renewal(headers)?;
     Ok(context)
 }
 

@@ -269,6 +269,10 @@ grpc!(AccessService {
     access.list_roles: ListRolesRequest -> ListRolesResponse;
     access.update_role: UpdateRoleRequest -> UpdateRoleResponse;
     access.delete_role: DeleteRoleRequest -> DeleteRoleResponse;
+    access.set_issuer: SetIssuerRequest -> SetIssuerResponse;
+    access.list_issuers: ListIssuersRequest -> ListIssuersResponse;
+    access.delete_issuer: DeleteIssuerRequest -> DeleteIssuerResponse;
+    access.renew_sessions: RenewSessionsRequest -> RenewSessionsResponse;
     access.set_namespace_quota: SetNamespaceQuotaRequest -> SetNamespaceQuotaResponse;
     access.list_namespace_quotas: ListNamespaceQuotasRequest -> ListNamespaceQuotasResponse;
 });

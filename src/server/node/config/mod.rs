@@ -546,6 +546,7 @@ impl Effective {
                 "MAINSTEM_NAMESPACE",
                 "MAINSTEM_KEY",
                 "MAINSTEM_KEY_FILE",
+                "MAINSTEM_CLIENT_TOKEN_FILE",
                 "MAINSTEM_INSECURE_KEY",
                 "MAINSTEM_COMMIT",
             ];

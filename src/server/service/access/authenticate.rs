@@ -1,4 +1,18 @@
 //! Maps the credentials of a request to a user.
+//!
+//! | Credential, in order of precedence | Check |
+//! |---|---|
+//! | API key | The catalog has its ID and its SHA-256. A key has 256 random bits, so a slow hash would add nothing. |
+//! | Token | A registered issuer has signed it, and it selects a user or roles. |
+//! | Console session | Its HMAC key is derived from the cluster token, so it works on every node without a catalog write. |
+//! | Client certificate | Exactly one user lists one of its names. A certificate that no user lists is anonymous. |
+//!
+//! An invalid key is rejected in every mode, so that a typo is noticed before the cluster is closed. Any other
+//! `authorization` header that names no registered issuer may be meant for a proxy, and counts as no credential. A
+//! request from a linked cluster carries a user name instead of a credential.
+//!
+//! A node that has not loaded the catalog does not know the mode. It responds to `GetServerInfo`, and rejects other
+//! requests with `NOT_READY`.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -13,12 +27,15 @@ use super::failures::CredentialError;
 use super::passwords::PasswordVerifier;
 use super::rights::{key_hash, not_ready};
 use super::session_token::{SESSION_LIFETIME, SessionToken};
+use super::token::Bearer;
 use super::{Credentials, Denials, Gate, Permission, RequestContext};
 use crate::base::{ForwardedCaller, Principal, boxed, reason};
 use crate::control::Control;
 use crate::control::view::AccessView;
+use crate::model::access::password::PASSWORD_BYTES_MAX;
 use crate::model::access::{ANONYMOUS, ApiKey, split_user_name};
 use crate::model::micros;
+use crate::wire::token::is_token;
 use crate::wire::v1::AccessMode;
 use crate::wire::v1::credential::Kind;
 use crate::{Service, ServiceError};
@@ -51,7 +68,7 @@ impl Default for CatchUp {
 
 impl CatchUp {
     /// Waits for a read barrier that starts after this call. Returns `false` if the catalog is unreachable.
-    async fn run(&self, control: &Control) -> bool {
+    pub(super) async fn run(&self, control: &Control) -> bool {
         let arrived = Instant::now();
         let Ok(_waiting) = self.waiters.try_acquire() else {
             return true;
@@ -82,7 +99,21 @@ impl Service {
         };
         let access = || gate.control.current_access().ok_or_else(not_ready);
         let authorization = credentials.authorization.map(Authorization::parse);
-        let is_foreign = authorization == Some(Authorization::Foreign);
+        // The error for a header that is not meant for this cluster, in case the request has no other credential.
+        let mut foreign = (authorization == Some(Authorization::Foreign)).then_some(CredentialError::NotAKey);
+        if let Some(Authorization::Token(text)) = authorization
+            && !matches!(credentials.principal, Principal::Cluster { .. })
+        {
+            match gate.identify_token(text, credentials.peer).await? {
+                Bearer::Valid(token, selection) => {
+                    let (user, identity) = (selection.user.clone(), Identity::Token(token, selection));
+                    let context = RequestContext::new(gate.clone(), user.into(), identity, credentials.peer);
+                    context.rights_in(access()?).map_err(reject)?;
+                    return Ok(context);
+                }
+                Bearer::Foreign(error) => foreign = Some(error),
+            }
+        }
         let identified = match (credentials.principal, authorization, credentials.session) {
             (Principal::Cluster { name, caller }, ..) => Ok(identify_forwarded(gate, name, caller)),
             (_, Some(Authorization::Key(key)), _) => {
@@ -106,13 +137,13 @@ impl Service {
         let context = RequestContext::new(gate.clone(), user, identity, credentials.peer);
         if !context.is_anonymous() {
             context.rights_in(access()?).map_err(reject)?;
-        } else if is_foreign
+        } else if let Some(error) = foreign
             && !context.is_remote()
             && access()?.mode() == AccessMode::Closed
             && !context.allows(Permission::Connect)
         {
             // The request would be denied anyway, but this error names the likely mistake.
-            return Err(reject(CredentialError::NotAKey));
+            return Err(reject(error));
         }
         Ok(context)
     }
@@ -151,8 +182,8 @@ impl Service {
         Ok(context)
     }
 
-    /// Identifies a NATS client by its password. Returns `None` if the password is an API key, or if no user of that name
-    /// has a password.
+    /// Identifies a NATS client by its password. Returns `None` if the password is an API key or a token, or if no user
+    /// of that name has a password.
     #[boxed]
     pub async fn authenticate_password(
         &self,
@@ -160,7 +191,7 @@ impl Service {
         password: &str,
         peer: std::net::IpAddr,
     ) -> Result<Option<RequestContext>, ServiceError> {
-        if ApiKey::parse(password).is_ok() {
+        if ApiKey::parse(password).is_ok() || (password.len() > PASSWORD_BYTES_MAX && is_token(password)) {
             return Ok(None);
         }
         let gate = &self.gate;

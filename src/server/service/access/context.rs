@@ -1,4 +1,17 @@
 //! The authenticated caller of a request, and the checks of its permissions.
+//!
+//! A context stores only the caller's identity. Each check reads the current rules, so there is no cache to invalidate.
+//!
+//! Every session and long poll waits on [`RequestContext::revoked`]. That future runs beside the session's own, so it also
+//! ends a session that is idle, or blocked on a client that does not read. The session releases its slot and its read
+//! memory immediately. Frames that are already in the transport are still delivered.
+//!
+//! | Session | On revocation |
+//! |---|---|
+//! | Publish | Accepts no more batches. Sends the acks of in-flight batches for 300 ms, and then the error. |
+//! | Read | Drops its queued frames, and sends the error. |
+//! | Consumer | The same. Unacknowledged messages are redelivered as after a disconnect. |
+//! | Events | Sends the error. |
 
 use std::borrow::Cow;
 use std::fmt;
@@ -10,20 +23,23 @@ use parking_lot::Mutex;
 
 use super::failures::CredentialError;
 use super::permission::Scope;
+use super::renewal::{EXPIRY_GRACE, Renewal};
 use super::rights::{Rights, key_hash, not_ready, satisfies};
+use super::token::{Selection, Token, TokenError};
 use super::{Gate, Permission, Subjects, explain};
 use crate::base::{ForwardedCaller, ForwardedMode};
 use crate::control::Origin;
 use crate::control::view::AccessView;
 use crate::machine::meta::{Account, Route};
 use crate::model::access::SYSTEM_NAMESPACE;
+use crate::model::micros;
 use crate::wire::internal as pb;
 use crate::wire::v1::{AccessMode, Action, credential::Kind};
 use crate::{ClientConnection, ServiceError};
 
 /// Maximum time between two checks of a credential that expires. The node's clock can jump, so a single timer is not
 /// enough.
-const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The means by which a caller was identified.
 #[derive(Clone)]
@@ -49,6 +65,8 @@ pub(super) enum Identity {
         id: String,
         hash: bytes::Bytes,
     },
+    /// A token, and the caller that it stood for when the request arrived.
+    Token(Arc<Token>, Arc<Selection>),
     /// A client of a linked cluster, which that cluster has authenticated.
     Remote {
         is_anonymous: bool,
@@ -56,6 +74,20 @@ pub(super) enum Identity {
         /// The forwarding cluster, unless it is the user's home.
         via: Option<String>,
     },
+}
+
+impl Identity {
+    pub fn token(&self) -> Option<&Token> {
+        if let Self::Token(token, _) = self { Some(token) } else { None }
+    }
+
+    fn credential_id(&self) -> &str {
+        match self {
+            Self::Key { id, .. } | Self::Certificate { id, .. } | Self::Nkey(id) | Self::Password { id, .. } => id,
+            Self::Token(_, selection) => &selection.credential_id,
+            Self::System | Self::Link | Self::Anonymous | Self::Remote { .. } => "",
+        }
+    }
 }
 
 /// A permission that a session needs for as long as it runs.
@@ -72,6 +104,8 @@ struct Inner {
     gate: Option<Arc<Gate>>,
     user: Cow<'static, str>,
     identity: Identity,
+    /// Set if a later credential can replace `identity`.
+    renewal: OnceLock<Arc<Renewal>>,
     peer: Option<IpAddr>,
     connection: OnceLock<Arc<ClientConnection>>,
     held: Mutex<Vec<Held>>,
@@ -115,6 +149,7 @@ impl RequestContext {
             gate: Some(gate),
             user,
             identity,
+            renewal: OnceLock::new(),
             peer,
             connection: OnceLock::new(),
             held: Mutex::default(),
@@ -129,6 +164,7 @@ impl RequestContext {
             gate: None,
             user: "system".into(),
             identity: Identity::System,
+            renewal: OnceLock::new(),
             peer: None,
             connection: OnceLock::new(),
             held: Mutex::default(),
@@ -155,6 +191,11 @@ impl RequestContext {
         }))
     }
 
+    /// Returns a context for the same caller that holds no permissions.
+    pub fn without_held(&self) -> Self {
+        Self(Arc::new(self.detached()))
+    }
+
     pub(crate) fn asks_writer(&self) -> bool {
         self.0.asks_writer
     }
@@ -165,6 +206,7 @@ impl RequestContext {
             gate: self.0.gate.clone(),
             user: self.0.user.clone(),
             identity: self.0.identity.clone(),
+            renewal: self.0.renewal.clone(),
             peer: self.0.peer,
             connection: OnceLock::new(),
             held: Mutex::default(),
@@ -180,13 +222,25 @@ impl RequestContext {
 
     /// Returns the ID of the caller's credential, or an empty string if it has none.
     pub fn credential_id(&self) -> &str {
-        match &self.0.identity {
-            Identity::Key { id, .. }
-            | Identity::Certificate { id, .. }
-            | Identity::Nkey(id)
-            | Identity::Password { id, .. } => id,
-            Identity::System | Identity::Link | Identity::Anonymous | Identity::Remote { .. } => "",
+        self.0.identity.credential_id()
+    }
+
+    /// Returns a text that callers share only if their credentials have the same rights and end together.
+    pub fn credential_key(&self) -> String {
+        match self.0.identity.token() {
+            Some(token) => format!("token {}", token.serial),
+            None => self.credential_id().to_owned(),
         }
+    }
+
+    /// Returns `ISSUER:SUBJECT` if the caller presented a token, and otherwise an empty string.
+    pub fn token_subject(&self) -> &str {
+        self.0.identity.token().map_or("", |token| &token.label)
+    }
+
+    /// Returns `true` if the caller's token has selected roles instead of a user.
+    pub fn has_only_roles(&self) -> bool {
+        matches!(&self.0.identity, Identity::Token(_, selection) if selection.roles.is_some())
     }
 
     /// Returns the namespace of the caller's NATS connections.
@@ -265,12 +319,14 @@ impl RequestContext {
     pub(crate) fn account(&self, access: &AccessView) -> Option<Account> {
         let route = match &self.0.identity {
             Identity::System | Identity::Link => return None,
+            Identity::Token(..) if self.has_only_roles() => return self.rights().ok()?.user,
             Identity::Remote { via, .. } => via.as_deref().map_or(Route::FromHome, Route::Via),
             Identity::Anonymous
             | Identity::Key { .. }
             | Identity::Certificate { .. }
             | Identity::Nkey(_)
-            | Identity::Password { .. } => Route::Direct,
+            | Identity::Password { .. }
+            | Identity::Token(..) => Route::Direct,
         };
         access.account(self.user(), route)
     }
@@ -287,6 +343,8 @@ impl RequestContext {
             user: self.user().to_owned(),
             credential_id: self.credential_id().to_owned(),
             address: self.peer().map(|peer| peer.to_string()).unwrap_or_default(),
+            token_subject: self.token_subject().to_owned(),
+            email: self.0.identity.token().map(|token| token.email.clone()).unwrap_or_default(),
             ..pb::Actor::default()
         })
     }
@@ -349,16 +407,25 @@ impl RequestContext {
             return std::future::pending().await;
         };
         let mut changes = gate.control.view().watch_access();
+        let mut renewals = self.0.renewal.get().map(|renewal| renewal.identity.subscribe());
         loop {
             changes.mark_unchanged();
-            let expires_us = match self.check_held(gate) {
-                Ok(expires_us) => expires_us,
+            let ends_us = match self.check_held(gate) {
+                Ok(ends_us) => ends_us,
                 Err(error) => return error,
             };
-            // The gate keeps the view alive, so the channel is never closed.
-            let changed = changes.changed();
-            match expires_us {
-                None => drop(changed.await),
+            // This context keeps both senders alive, so the channels are never closed.
+            let changed = async {
+                match &mut renewals {
+                    None => drop(changes.changed().await),
+                    Some(renewals) => tokio::select! {
+                        _ = changes.changed() => {}
+                        _ = renewals.changed() => {}
+                    },
+                }
+            };
+            match ends_us {
+                None => changed.await,
                 Some(at) => {
                     let left = Duration::from_micros(at.saturating_sub(gate.clock.now_us()));
                     let _ = tokio::time::timeout(left.min(EXPIRY_CHECK_INTERVAL), changed).await;
@@ -367,7 +434,7 @@ impl RequestContext {
         }
     }
 
-    /// Checks the credential and the held permissions again, and returns when the credential expires.
+    /// Checks the credential and the held permissions again, and returns when the request must end.
     fn check_held(&self, gate: &Gate) -> Result<Option<u64>, ServiceError> {
         let rights = self.rights()?;
         for held in self.0.held.lock().iter_mut() {
@@ -384,7 +451,7 @@ impl RequestContext {
             held.is_counted = is_missing;
         }
         self.decide(gate, &rights, Permission::Connect)?;
-        Ok(rights.expires_us)
+        Ok(rights.ends_us)
     }
 
     fn decide(&self, gate: &Gate, rights: &Rights, permission: Permission<'_>) -> Result<(), ServiceError> {
@@ -436,6 +503,10 @@ impl RequestContext {
         &self.0.identity
     }
 
+    pub(super) fn renewal(&self) -> &OnceLock<Arc<Renewal>> {
+        &self.0.renewal
+    }
+
     /// Returns the caller's current rights. Fails if its credential is no longer valid.
     pub(super) fn rights(&self) -> Result<Rights, ServiceError> {
         let access = self.gate().and_then(|gate| gate.control.current_access());
@@ -443,8 +514,10 @@ impl RequestContext {
     }
 
     pub(super) fn rights_in(&self, access: Arc<AccessView>) -> Result<Rights, CredentialError> {
-        let name = self.user();
-        let (expires_us, session_expires_us) = match &self.0.identity {
+        let (name, renewed) = (self.user(), self.renewed_identity());
+        let identity = renewed.as_deref().unwrap_or(&self.0.identity);
+        let mut roles = None;
+        let (expires_us, session_expires_us) = match identity {
             Identity::Remote { via: Some(via), .. } if access.sharing_link(via).is_none() => {
                 let (user, via) = (name.to_owned(), via.clone());
                 return Err(CredentialError::NotShared { user, via });
@@ -476,16 +549,30 @@ impl RequestContext {
                 Some((user, certificate)) if user.name() == name => (certificate.expires_us, None),
                 Some(_) | None => return Err(CredentialError::UnknownCertificate(certified.clone())),
             },
+            Identity::Token(token, _) => {
+                let selection = token.select(&access)?;
+                if selection.user != name {
+                    return Err(TokenError::OtherUser(name.to_owned()).into());
+                }
+                roles.clone_from(&selection.roles);
+                (selection.expires_us, None)
+            }
         };
         let has_passed = |at: u64| self.gate().is_some_and(|gate| gate.clock.now_us() >= at);
         if expires_us.is_some_and(has_passed) {
-            let (user, id) = (name.to_owned(), self.credential_id().to_owned());
+            let (user, id) = (name.to_owned(), identity.credential_id().to_owned());
             return Err(CredentialError::Expired { user, id });
         }
         if session_expires_us.is_some_and(has_passed) {
             return Err(CredentialError::InvalidSession);
         }
-        let user = match self.account(&access) {
+        let token_expires_us = identity.token().map(|token| token.expires_us);
+        let token_ends_us = token_expires_us.map(|at| at.saturating_add(micros(EXPIRY_GRACE)));
+        if token_ends_us.is_some_and(has_passed) {
+            return Err(TokenError::Expired(token_expires_us.unwrap_or(0)).into());
+        }
+        let expires_us = expires_us.into_iter().chain(session_expires_us).min();
+        let user = match roles.or_else(|| self.account(&access)) {
             Some(user) if !user.is_disabled() => Some(user),
             Some(_) if !self.is_anonymous() => return Err(CredentialError::Disabled(name.to_owned())),
             // Disabling `anonymous` has the same effect as deleting it.
@@ -494,7 +581,8 @@ impl RequestContext {
         Ok(Rights {
             user,
             mode: self.mode_in(&access),
-            expires_us: expires_us.into_iter().chain(session_expires_us).min(),
+            expires_us: expires_us.into_iter().chain(token_expires_us).min(),
+            ends_us: expires_us.into_iter().chain(token_ends_us).min(),
             access,
         })
     }

@@ -10,8 +10,8 @@ use http::{Extensions, HeaderMap, HeaderValue};
 use crate::base::{PeerAddress, Principal};
 use crate::model::access::{ApiKey, KEY_PREFIX, KeyError};
 
-/// Everything that a request presents to identify its caller. A key takes precedence over a console session, and both
-/// take precedence over a client certificate.
+/// Everything that a request presents to identify its caller. A key or a token takes precedence over a console
+/// session, which takes precedence over a client certificate.
 ///
 /// The type does not implement `Debug`, because it contains secrets.
 #[derive(Clone, Copy)]
@@ -26,17 +26,29 @@ pub struct Credentials<'a> {
 
 impl<'a> Credentials<'a> {
     /// Returns the `authorization` header that mentions an API key. Other values may belong to a proxy.
-    pub fn key_header(headers: &'a HeaderMap) -> Option<&'a [u8]> {
+    pub(super) fn key_header(headers: &'a HeaderMap) -> Option<&'a [u8]> {
         let mut values = headers.get_all(AUTHORIZATION).into_iter().map(HeaderValue::as_bytes);
         values.find(|value| mentions_key(value) || basic_key(value).is_some())
+    }
+
+    /// Returns the `authorization` header that has the form of a token. It may still belong to a proxy.
+    pub(super) fn token_header(headers: &'a HeaderMap) -> Option<&'a [u8]> {
+        let mut values = headers.get_all(AUTHORIZATION).into_iter().map(HeaderValue::as_bytes);
+        values.find(|value| bearer_token(value).is_some())
     }
 
     /// Reads the credentials of an HTTP request. The listener or the gateway stores the principal and the peer's
     /// address in the extensions.
     pub fn from_http(headers: &'a HeaderMap, extensions: &'a Extensions) -> Self {
+        let mut values = headers.get_all(AUTHORIZATION).into_iter().map(HeaderValue::as_bytes);
+        let mut authorization = values.next();
+        if values.next().is_some() {
+            let own = Self::key_header(headers).or_else(|| Self::token_header(headers));
+            authorization = own.or(authorization);
+        }
         Self {
             principal: extensions.get().unwrap_or(&Principal::Anonymous),
-            authorization: Self::key_header(headers).or_else(|| headers.get(AUTHORIZATION).map(HeaderValue::as_bytes)),
+            authorization,
             session: None,
             peer: extensions.get::<PeerAddress>().map(|peer| peer.0),
         }
@@ -45,11 +57,13 @@ impl<'a> Credentials<'a> {
 
 /// The meaning of an `authorization` header.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Authorization {
+pub(super) enum Authorization<'a> {
     Key(ApiKey),
+    /// The value starts like a token. Its issuer decides whether it is meant for this cluster.
+    Token(&'a [u8]),
     /// The caller intended to send a key, but the header is invalid.
     Malformed(HeaderError),
-    /// The header has nothing to do with API keys. It may be meant for a proxy.
+    /// The header is neither a key nor a token. It may be meant for a proxy.
     Foreign,
 }
 
@@ -64,8 +78,19 @@ pub(super) enum HeaderError {
 
 /// Returns `true` if a word of the header starts like an API key.
 fn mentions_key(value: &[u8]) -> bool {
-    let mut words = value.split(|byte| byte.is_ascii_whitespace() || b",\"'=:".contains(byte));
-    words.any(|word| word.starts_with(KEY_PREFIX.as_bytes()))
+    let is_separator = |byte: &u8| byte.is_ascii_whitespace() || b",\"'=:".contains(byte);
+    let mut starts = memchr::memmem::find_iter(value, KEY_PREFIX);
+    starts.any(|at| value[..at].last().is_none_or(is_separator))
+}
+
+/// Returns the last word of a header if it starts like a token. The scheme is not checked, because a token with a wrong or
+/// missing scheme must not make the request anonymous.
+pub(super) fn bearer_token(value: &[u8]) -> Option<&[u8]> {
+    let value = value.trim_ascii();
+    let word = &value[memchr::memrchr(b' ', value).map_or(0, |at| at + 1)..];
+    let word = word.strip_prefix(b"\"").and_then(|word| word.strip_suffix(b"\"")).unwrap_or(word);
+    // The header of a token is a JSON object, and the encoding of `{` starts with `e`.
+    (word.starts_with(b"e") && word.contains(&b'.')).then_some(word)
 }
 
 /// Returns the password or the user name of Basic authentication, if it starts like an API key.
@@ -81,13 +106,13 @@ fn basic_key(value: &[u8]) -> Option<String> {
         .map(str::to_owned)
 }
 
-impl Authorization {
-    pub fn parse(value: &[u8]) -> Self {
+impl<'a> Authorization<'a> {
+    pub fn parse(value: &'a [u8]) -> Self {
         if let Some(key) = basic_key(value) {
             return ApiKey::parse(&key).map_or_else(|error| Self::Malformed(error.into()), Self::Key);
         }
         if !mentions_key(value) {
-            return Self::Foreign;
+            return bearer_token(value).map_or(Self::Foreign, Self::Token);
         }
         let text = String::from_utf8_lossy(value);
         let key = match text.trim_start().split_once(' ') {
@@ -105,7 +130,7 @@ mod tests {
     #[test]
     fn header_that_mentions_a_key_is_never_ignored() {
         let key = ApiKey::generate();
-        let parse = |form: &str| Authorization::parse(form.replace("KEY", key.expose()).as_bytes());
+        let parse = |form: &str| Authorization::parse(form.replace("KEY", key.expose()).leak().as_bytes());
         for form in ["Bearer KEY", "bearer  KEY "] {
             assert_eq!(parse(form), Authorization::Key(key.clone()), "{form}");
         }
@@ -119,8 +144,22 @@ mod tests {
         ] {
             assert!(matches!(parse(form), Authorization::Malformed(_)), "{form}");
         }
-        for form in ["", "Basic YTpi", "Bearer eyJmst_x.y.z"] {
+        for form in ["", "Basic YTpi", "Bearer opaque"] {
             assert_eq!(parse(form), Authorization::Foreign, "{form}");
         }
+    }
+
+    #[test]
+    fn token_is_recognised_with_any_scheme_and_beside_the_header_of_a_proxy() {
+        let token = "eyJmst_x.y.z";
+        for form in ["Bearer JWT", "bearer  JWT ", "JWT", "Token JWT", "Bearer \"JWT\""] {
+            let header = form.replace("JWT", token);
+            assert_eq!(Authorization::parse(header.as_bytes()), Authorization::Token(token.as_bytes()), "{form}");
+        }
+        let (mut headers, extensions) = (HeaderMap::new(), Extensions::new());
+        for value in ["Basic YTpi", token] {
+            headers.append(AUTHORIZATION, HeaderValue::from_static(value));
+        }
+        assert_eq!(Credentials::from_http(&headers, &extensions).authorization, Some(token.as_bytes()));
     }
 }

@@ -1,4 +1,9 @@
 //! Counts the requests that were denied, or that a closed cluster would deny.
+//!
+//! A node has one row for each user, action and stream. A row keeps a few subjects, and then widens them to their common
+//! prefix. The audit log drains the counts periodically. A session that was opened before the cluster was watched is
+//! counted when the mode changes. Requests with invalid names get no row, because a request for the stream `*` would
+//! suggest a grant on every stream. Core NATS subjects do need a grant on `*`, so they have their own `Permission::Core`.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;

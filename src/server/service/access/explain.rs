@@ -51,6 +51,11 @@ pub(super) fn narrowest_grant(permission: Permission<'_>) -> Option<v1::Grant> {
 
 /// Returns the command that gives a user a grant, or the role `admin` if `grant` is `None`.
 pub(super) fn command(user: &str, user_exists: bool, grant: Option<&v1::Grant>) -> String {
+    // The caller's token has selected roles, so there is no user to change.
+    if let Some((issuer, _)) = user.split_once(':') {
+        let role = if grant.is_some() { "ROLE" } else { ROLE_ADMIN };
+        return format!("mainstem issuer edit {issuer} --add-group-role GROUP={role}");
+    }
     match grant {
         Some(grant) => grant_command(user, user_exists, grant),
         None => role_command(user, user_exists, ROLE_ADMIN),

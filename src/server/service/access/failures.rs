@@ -1,10 +1,13 @@
 //! Failed authentications: their errors, and a bounded record of them.
+//!
+//! Addresses are never blocked, because many clients can share one address, and a key cannot be guessed.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::credentials::HeaderError;
+use super::token::TokenError;
 use crate::ServiceError;
 use crate::base::metric_names::ACCESS_AUTHENTICATION_FAILURES_TOTAL;
 use crate::base::reason;
@@ -36,8 +39,12 @@ pub(super) enum CredentialError {
     NotShared { user: String, via: String },
     #[error(transparent)]
     Malformed(HeaderError),
-    #[error("the cluster is closed, and the authorization header does not contain an API key (`Bearer mst_...`)")]
+    #[error(
+        "the cluster is closed, and the authorization header does not contain an API key (`Bearer mst_...`) or a token"
+    )]
     NotAKey,
+    #[error(transparent)]
+    Token(#[from] TokenError),
     #[error(
         "the API key with ID {0} is not valid in this cluster: it is mistyped, was revoked, or belongs to another cluster"
     )]
@@ -75,8 +82,9 @@ impl CredentialError {
             | Self::UnknownCertificate(_)
             | Self::NotShared { .. } => "unknown",
             Self::Throttled => "throttled",
-            Self::Ambiguous(..) => "ambiguous",
-            Self::Expired { .. } => "expired",
+            Self::Ambiguous(..) | Self::Token(TokenError::Ambiguous(..)) => "ambiguous",
+            Self::Expired { .. } | Self::Token(TokenError::Expired(_)) => "expired",
+            Self::Token(_) => "token",
             Self::Disabled(_) => "disabled",
         }
     }
@@ -88,6 +96,8 @@ impl From<CredentialError> for ServiceError {
             reason::AUTHENTICATION_REQUIRED
         } else if matches!(error, CredentialError::Throttled) {
             reason::NOT_READY
+        } else if matches!(error, CredentialError::Token(TokenError::Expired(_))) {
+            reason::TOKEN_EXPIRED
         } else {
             reason::BAD_CREDENTIAL
         };

@@ -6,7 +6,7 @@ use super::rights::satisfies;
 use super::{Permission, Subjects, explain};
 use crate::machine::meta::{AccessView, LinkScope, Route};
 use crate::model::access::{ANONYMOUS, split_user_name};
-use crate::wire::access::Grant;
+use crate::wire::access::{Grant, token_match};
 use crate::wire::v1::credential::Kind;
 use crate::wire::v1::{self, AccessMode, Action};
 
@@ -73,6 +73,11 @@ impl Failover<'_> {
             Some((holder, _)) => self.missing_grant(user, holder.name(), Route::Direct),
             None if self.access.is_blocked(held) => None,
             None if matches!(held.kind, Some(Kind::CertificateName(_))) && !self.is_closed() => None,
+            None if let Some(token) = token_match(held) => Some(format!(
+                "cluster {:?} does not accept its tokens; share users on the link, protect its streams, and register \
+                 issuer {:?} here with `--carried-from {}`",
+                self.own_cluster, token.issuer, self.link.cluster
+            )),
             None => Some(format!(
                 "cluster {:?} does not accept its credentials; share users on the link and protect its streams, or \
                  create a user for it here",

@@ -2,7 +2,20 @@
 //!
 //! A frontend passes a request's [`Credentials`] to [`Service::authenticate`](super::Service::authenticate) and gets a
 //! [`RequestContext`]. Each handler then states the [`Permission`] that it needs. Decisions are never cached: each one
-//! uses the node's current copy of the catalog. See `docs/internals/access.md`.
+//! uses the node's current copy of the catalog, so it needs no quorum.
+//!
+//! Only the node that the client is connected to decides. Requests that it relays to a leader or a replica are not checked
+//! again. Handlers check the requested name before they look up the stream, so a missing stream and a forbidden stream
+//! give the same error.
+//!
+//! Lists and their page tokens contain only streams on which the user has a grant. A publish that names no stream gets the
+//! same error whether its subject belongs to a hidden stream or to none, and an error about overlapping subjects does not
+//! name a hidden stream. Some things are not hidden or isolated:
+//!
+//! - A user who may create streams can learn that a subject is taken, and `manage` on `>` can claim free subjects.
+//! - A publisher can fence a producer whose ID it knows. Scoping producer and message IDs by user would break
+//!   deduplication for a program that gets a key while it runs.
+//! - The ack of a counter increment contains the new total, so `publish` on a counter reveals its value.
 
 mod authenticate;
 mod context;
@@ -15,9 +28,11 @@ mod lockout;
 mod passwords;
 mod permission;
 mod quota;
+mod renewal;
 mod rights;
 mod session_token;
 mod streams;
+mod token;
 
 use std::sync::{Arc, OnceLock};
 
@@ -36,6 +51,7 @@ pub(super) use self::lockout::Failover;
 pub use self::permission::{Permission, Subjects};
 pub(super) use self::quota::{Rate, UserSession};
 pub use self::session_token::SESSION_LIFETIME;
+pub(super) use self::token::discover;
 
 /// The state of access control that all requests of a node share.
 pub(super) struct Gate {
@@ -46,6 +62,8 @@ pub(super) struct Gate {
     pub denials: Arc<Denials>,
     usage: UsageTable,
     catch_up: CatchUp,
+    tokens: token::Tokens,
+    renewals: Arc<renewal::Renewals>,
     passwords: OnceLock<passwords::PasswordVerifier>,
     is_subscribed: OnceLock<core_subjects::IsSubscribed>,
 }
@@ -59,6 +77,8 @@ impl Gate {
             session_secret,
             usage: UsageTable::default(),
             catch_up: CatchUp::default(),
+            tokens: token::Tokens::default(),
+            renewals: Arc::default(),
             passwords: OnceLock::new(),
             is_subscribed: OnceLock::new(),
         })

@@ -2,6 +2,10 @@
 //!
 //! Bytes are charged after they have been transferred, so a request of any size can succeed. A user who has exceeded
 //! its rate then waits until the excess has drained.
+//!
+//! A leaky bucket holds one second of the user's rate. While it overflows, a publish session does not read from its client,
+//! and read and consumer sessions send only heartbeats and confirmations. A consumer session waits before it claims
+//! messages, so throttling does not use up their ack wait.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -18,6 +18,8 @@ pub(super) struct Rights {
     pub mode: AccessMode,
     /// When the caller's credential expires.
     pub expires_us: Option<u64>,
+    /// When the caller's running requests end. With a token, that is shortly after its expiry.
+    pub ends_us: Option<u64>,
 }
 
 pub(super) fn not_ready() -> ServiceError {
@@ -30,7 +32,7 @@ pub(super) fn not_ready() -> ServiceError {
 pub(super) fn key_hash(credential: &v1::Credential) -> Option<&[u8; 32]> {
     match credential.kind.as_ref()? {
         v1::credential::Kind::KeySha256(hash) => hash[..].try_into().ok(),
-        v1::credential::Kind::CertificateName(_) | v1::credential::Kind::Nkey(_) => None,
+        v1::credential::Kind::CertificateName(_) | v1::credential::Kind::Nkey(_) | v1::credential::Kind::Token(_) => None,
     }
 }
 

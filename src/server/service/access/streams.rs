@@ -1,4 +1,26 @@
 //! The checks that depend on a stream's settings or on a consumer's filters.
+//!
+//! A single granted filter must cover each requested filter. `observe` and `operate` do not depend on subjects.
+//!
+//! | Operation | Subjects that the grant must cover |
+//! |---|---|
+//! | Publish | The subject as published, before the stream's transform, and a schedule's target |
+//! | Publish with the rollup `all` | All subjects of the stream, with `manage` |
+//! | Publish with a condition on a subject | That subject, with `publish` or `read` |
+//! | Fetch, read session, subject list | Each filter. Without filters, `>`: a stream can hold messages on subjects that it no longer accepts. |
+//! | Get by subject | The subject or filter |
+//! | Get by sequence | The subject of the message found. The denial does not name it. |
+//! | Get by time | `>` |
+//! | Create, use or view a consumer with `consume` | The consumer's filters, for every session and unary request |
+//! | List dead letters | The consumer's filters, and the subject of each letter, because a client can reject any assigned sequence |
+//! | Create, edit, delete or restore a stream | All subjects of the stream, before and after the change |
+//! | Purge | The filter, or all subjects of the stream. For one subject, `publish` is enough if the stream allows rollups and has no transform. |
+//! | Edit, reset or delete a consumer, or drop dead letters | The consumer's filters, or all subjects of the stream |
+//! | Add a local source | The source's filter, with `read` on the source stream |
+//!
+//! A cursor contains only positions, so it grants nothing. A session is bound to the consumer's ID instead of its name. An
+//! edit of the filters ends the session, so the grants are checked again. Mirrors and remote sources read with the
+//! authority of the link, so creating them also needs `operate`.
 
 use super::rights::{granted_filters, intersection};
 use super::{Permission, RequestContext, Subjects, explain};

@@ -53,6 +53,8 @@ fn event_of(queued: &pb::AuditEvent) -> Event {
     event.node = actor.node;
     event.user = actor.user;
     event.credential = actor.credential_id;
+    event.token_subject = actor.token_subject;
+    event.email = actor.email;
     event.address = actor.address;
     let parts = [queued.namespace.as_str(), queued.target.as_str()];
     let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();

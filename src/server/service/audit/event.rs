@@ -31,6 +31,10 @@ pub(super) struct Event {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub credential: String,
     #[serde(skip_serializing_if = "String::is_empty")]
+    pub token_subject: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub email: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub address: String,
     action: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -54,6 +58,8 @@ impl Event {
             node: String::new(),
             user: String::new(),
             credential: String::new(),
+            token_subject: String::new(),
+            email: String::new(),
             address: String::new(),
             action: action.to_owned(),
             target: String::new(),

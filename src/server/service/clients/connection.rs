@@ -115,6 +115,7 @@ impl ClientConnection {
             &client.id,
             &client.protocol,
             &client.user,
+            &client.token_subject,
             &client.address,
             &client.name,
         ];

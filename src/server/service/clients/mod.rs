@@ -56,6 +56,7 @@ impl ClientHandler {
         context.set_connection(connection.clone());
         let mut identity = connection.identity.lock();
         context.user().clone_into(&mut identity.user);
+        context.token_subject().clone_into(&mut identity.token_subject);
         if !identity.id.is_empty() {
             return;
         }

@@ -1,4 +1,12 @@
 //! Applies a publisher's subject grants to its batches.
+//!
+//! A session compiles its grants once, and again when the access rules or the stream change. If the grants cover the
+//! stream's subjects, only rollups are checked. Otherwise validation uses the intersection of the granted filters and the
+//! stream's filters in place of the latter. It tries the filter that matched last first, so an allowed message usually
+//! costs one match, however many grants there are.
+//!
+//! A batch with a forbidden subject is rejected like any invalid batch, and uses up its producer sequence. That requires a
+//! log entry, so a user who loses all `publish` grants on the stream loses the session instead.
 
 use crate::base::clock::Clock;
 use crate::broker::error::PublishError;

@@ -13,6 +13,7 @@ pub fn cli(server: &str, config: impl AsRef<Path>, line: &str) -> Command {
         .env_remove("MAINSTEM_CONTEXT")
         .env_remove("MAINSTEM_KEY")
         .env_remove("MAINSTEM_KEY_FILE")
+        .env_remove("MAINSTEM_CLIENT_TOKEN_FILE")
         .env("XDG_CONFIG_HOME", config.as_ref())
         .stdin(Stdio::null());
     command

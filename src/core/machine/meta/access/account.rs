@@ -1,4 +1,11 @@
 //! Combines a user's local record with the copy that a region policy carries, within the limits of the links.
+//!
+//! | Request of `eu/shop` | Runs as | Limited by |
+//! |---|---|---|
+//! | Sent to `us` with a credential | `eu/shop` | The rights of `eu`, and for carried grants the policy |
+//! | Forwarded by `eu` to `us` | `eu/shop` | The same. For local grants, only the gateway checks the rights. |
+//! | Forwarded by `us` to `eu` | `shop`, never as an administrator | The rights of `us`, with which `eu` must share users |
+//! | Forwarded by `us` to `ap` | `eu/shop`, if `ap` carries it | The rights of both `eu` and `us`, and the policy |
 
 use std::sync::Arc;
 
@@ -31,6 +38,25 @@ pub struct Account {
 }
 
 impl Account {
+    /// Returns the account of a caller that has roles, but no user.
+    pub fn with_roles(name: String, roles: Vec<String>) -> Self {
+        let record = v1::User {
+            name,
+            roles,
+            ..v1::User::default()
+        };
+        Self {
+            first: Arc::new(UserView {
+                record,
+                grants: Vec::new(),
+            }),
+            has_local: true,
+            carried: None,
+            is_from_home: false,
+            via: None,
+        }
+    }
+
     fn records(&self) -> impl Iterator<Item = &v1::User> {
         let carried = self.carried.iter().map(|(user, _)| &user.record);
         [&self.first.record].into_iter().chain(carried)
@@ -99,7 +125,9 @@ impl Account {
             }
             user.grants
                 .extend(carried.grants.iter().flat_map(|grant| home.narrow(grant)));
-            let is_usable = |held: &&v1::Credential| !access.is_blocked(held) && access.credential(&held.id).is_none();
+            let is_usable = |held: &&v1::Credential| {
+                access.accepts_carried(carried.name(), held) && access.credential(&held.id).is_none()
+            };
             user.credentials
                 .extend(carried.record.credentials.iter().filter(is_usable).cloned());
             user.disabled = self.is_disabled();

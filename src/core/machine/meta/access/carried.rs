@@ -1,7 +1,8 @@
 //! Copies of the users of linked clusters.
 //!
 //! A copy has all the grants that the user has at home. The link and its policy are applied on each lookup, so changing
-//! them rewrites no user and needs no contact with the home cluster.
+//! them rewrites no user and needs no contact with the home cluster. It raises the access revision, so sessions are
+//! checked again. A copy without a grant on a protected stream is neither listed nor accepted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use crate::machine::{LoadError, MetaRejection};
 use crate::model::access::password::is_password_id;
 use crate::model::access::split_user_name;
 use crate::model::limits::USERS_MAX;
-use crate::wire::access::GrantError;
+use crate::wire::access::{GrantError, credential_id, credential_name, token_match};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1;
 
@@ -127,15 +128,29 @@ impl AccessView {
     /// Returns whether a carried credential was revoked in this cluster.
     pub fn is_blocked(&self, credential: &v1::Credential) -> bool {
         let blocked = self.record.blocked_credentials.get(&credential.id);
-        // A certificate name can be registered again, but a revoked key never becomes safe.
-        blocked.is_some_and(|created_us| certificate_name(credential).is_none() || credential.created_us <= *created_us)
+        // A name can be registered again, but a revoked key never becomes safe.
+        blocked.is_some_and(|created_us| credential_name(credential).is_none() || credential.created_us <= *created_us)
+    }
+
+    /// Returns whether this cluster accepts a credential of the carried user `name`.
+    ///
+    /// Two clusters can give the same name to different issuers, such as their own Kubernetes clusters. A token match
+    /// therefore applies only if the local issuer lists the user's home.
+    pub(super) fn accepts_carried(&self, name: &str, credential: &v1::Credential) -> bool {
+        let home = split_user_name(name).0.unwrap_or_default();
+        let is_shared = |token: &v1::TokenMatch| {
+            self.issuer(&token.issuer)
+                .is_some_and(|issuer| issuer.carried_from.iter().any(|cluster| cluster == home))
+        };
+        !self.is_blocked(credential) && token_match(credential).is_none_or(is_shared)
     }
 
     fn carried_login(&self, key: &str, is_wanted: impl Fn(&v1::Credential) -> bool) -> Option<Login<'_>> {
         self.copies.holders(key).iter().find_map(|user| {
             self.carried(user.name())?;
             let credential = user.record.credentials.iter().find(|held| is_wanted(held))?;
-            (!self.is_blocked(credential)).then_some((user, credential))
+            self.accepts_carried(user.name(), credential)
+                .then_some((user, credential))
         })
     }
 
@@ -151,7 +166,7 @@ impl AccessView {
     /// Returns the local or carried user who has the API key or nkey with this ID.
     pub fn key_holder(&self, id: &str) -> Option<&str> {
         let (user, held) = self.any_credential(id)?;
-        (certificate_name(held).is_none() && !is_password_id(id)).then(|| user.name())
+        (credential_name(held).is_none() && !is_password_id(id)).then(|| user.name())
     }
 
     /// Returns the IDs of the latest keys that were revoked in this cluster.
@@ -161,7 +176,7 @@ impl AccessView {
 
     /// Returns whether this cluster remembers that it has revoked a credential, or removed it with its user.
     pub fn has_withdrawn(&self, credential: &v1::Credential) -> bool {
-        let id = super::users::credential_id(credential);
+        let id = credential_id(credential);
         let is_listed = self.record.revoked_keys.contains(&id) || self.record.withdrawn_credentials.contains(&id);
         is_listed && self.any_credential(&id).is_none()
     }

@@ -1,9 +1,10 @@
-//! The access rules in the catalog: the access mode, users, roles and namespace quotas.
+//! The access rules in the catalog: the access mode, users, roles, issuers and namespace quotas.
 //!
 //! The catalog only stores the rules and keeps them consistent. The `service` layer enforces them.
 
 mod account;
 mod carried;
+mod issuers;
 mod link_scope;
 mod roles;
 mod users;
@@ -23,15 +24,13 @@ use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::Revision;
 use crate::model::access::password::is_password_id;
 use crate::model::limits::NAMESPACE_QUOTAS_MAX;
-use crate::wire::access::{Grant, GrantSet, RevokeError};
+use crate::wire::access::{Grant, GrantSet, RevokeError, token_match};
 use crate::wire::internal::v1::{self as pb, meta_command::Op};
 use crate::wire::v1::{self, AccessMode};
 pub use account::{Account, Route};
 pub use link_scope::{LinkScope, Resource};
-pub(super) use users::credential_id;
 use validate::bad_grant;
 pub use validate::{CARRY_USERS_MAX, check_carried_user};
-pub(super) use view::certificate_name;
 pub use view::{AccessView, RoleView, UserView};
 use view::{can_administer, is_valid};
 
@@ -56,6 +55,9 @@ pub fn check_access_command(op: &Op) -> Result<bool, MetaRejection> {
             validate::grants(&update.remove_grants)?;
         }
         Op::DeleteRole(name) => validate::custom_role_name(name)?,
+        Op::SetIssuer(request) => issuers::check_issuer(request.issuer.as_ref())?,
+        Op::RefreshIssuer(refresh) => issuers::check_state(refresh.state.as_ref())?,
+        Op::DeleteIssuer(name) => issuers::check_name(name)?,
         Op::SetAccessMode(mode) => validate::mode(*mode).map(drop)?,
         Op::SetNamespaceQuota(quota) => validate::quota_namespace(quota).map(drop)?,
         Op::UpdateRegionPolicy(_) | Op::UpdateLink(_) => {}
@@ -128,14 +130,25 @@ pub(super) fn adds_password(op: &Op) -> bool {
         || matches!(op, Op::UpdateUser(update) if update.add_credentials.iter().any(is_password))
 }
 
+/// Returns whether a command requires [`Feature::Tokens`](mainstem_protocol::feature::Feature::Tokens).
+pub fn needs_tokens(op: &Op) -> bool {
+    let has_token = |added: &[v1::Credential]| added.iter().any(|added| token_match(added).is_some());
+    matches!(op, Op::SetIssuer(_) | Op::RefreshIssuer(_) | Op::DeleteIssuer(_))
+        || matches!(op, Op::CreateUser(user) if has_token(&user.credentials))
+        || matches!(op, Op::UpdateUser(update) if has_token(&update.add_credentials))
+        || matches!(op, Op::CarryUsers(carry) if carry.stored.iter().any(|user| has_token(&user.credentials)))
+}
+
 /// Returns whether a command can only reduce what callers may do. No full table may block such a command.
 pub(super) fn only_revokes(op: &Op) -> bool {
     if let Op::UpdateUser(update) = op {
         let adds = !update.add_roles.is_empty() || !update.add_grants.is_empty() || !update.add_credentials.is_empty();
         return !adds && update.quota.is_none() && update.disabled != Some(false);
     }
-    matches!(op, Op::DeleteUser(_) | Op::DeleteRole(_) | Op::RemoveRemote(_))
-        || matches!(op, Op::UpdateRole(update) if update.add_grants.is_empty())
+    matches!(
+        op,
+        Op::DeleteUser(_) | Op::DeleteRole(_) | Op::DeleteIssuer(_) | Op::RemoveRemote(_)
+    ) || matches!(op, Op::UpdateRole(update) if update.add_grants.is_empty())
         || matches!(op, Op::SetAccessMode(mode) if *mode == i32::from(AccessMode::Closed))
 }
 

@@ -60,7 +60,11 @@ impl AccessRules {
 
     pub fn delete_role(&mut self, sink: &mut dyn ShardSink, name: &str) -> Applied {
         self.find_role(name)?;
-        let users: Vec<&str> = self.view.members(name).map(|user| user.name()).collect();
+        let mut users: Vec<String> = self.view.members(name).map(|user| user.name().to_owned()).collect();
+        for issuer in self.view.issuers() {
+            let groups = issuer.group_roles.iter().filter(|given| given.role == name);
+            users.extend(groups.map(|given| format!("group {:?} of issuer {}", given.group, issuer.name)));
+        }
         if !users.is_empty() {
             return Err(MetaRejection::RoleInUse {
                 name: name.to_owned(),

@@ -1,11 +1,13 @@
 //! Creates, updates and deletes users.
+//!
+//! A restore must not bring back a revoked credential. In the cluster that wrote a backup, a missing user must have been
+//! removed, so `backup restore` restores it without credentials. For other backups, the catalog remembers the latest
+//! credentials that were revoked or removed with their user, and a `CreateUser` that is marked as a restore omits them.
 
-use std::fmt::Write;
 use std::sync::Arc;
 
 use mainstem_protocol::feature::Feature;
 use prost::Message;
-use sha2::{Digest, Sha256};
 
 use super::validate::{bad_grant, bad_user, home_credentials, too_many_credentials, too_many_roles};
 use super::view::{UserView, can_administer, certificate_name, has_admin_role, is_valid};
@@ -16,7 +18,7 @@ use crate::machine::port::{MetaKind, ShardSink};
 use crate::machine::{MetaMachine, MetaRejection};
 use crate::model::access::ROLE_ADMIN;
 use crate::model::limits::{CREDENTIALS_MAX, USER_ROLES_MAX, USERS_MAX};
-use crate::wire::access::{GrantSet, redacted};
+use crate::wire::access::{GrantSet, credential_id, credential_name, redacted, token_match};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::{self, AccessMode, credential::Kind};
 
@@ -29,27 +31,12 @@ const REVOKED_KEYS_MAX: usize = 1_024;
 fn fingerprint(key: &v1::Credential) -> u64 {
     match &key.kind {
         Some(Kind::KeySha256(hash)) => hash.first_chunk().copied().map_or(0, u64::from_be_bytes),
-        Some(Kind::CertificateName(_) | Kind::Nkey(_)) | None => 0,
+        Some(Kind::CertificateName(_) | Kind::Nkey(_) | Kind::Token(_)) | None => 0,
     }
-}
-
-/// Returns the ID of a credential. The ID of a certificate is derived from its name, and cannot be the ID of a key.
-pub(in crate::machine::meta) fn credential_id(credential: &v1::Credential) -> String {
-    if let Some(Kind::Nkey(nkey)) = &credential.kind {
-        return nkey.clone();
-    }
-    let Some(name) = certificate_name(credential) else {
-        return credential.id.clone();
-    };
-    let mut id = String::from("cert-");
-    for byte in &Sha256::digest(name.as_bytes())[..6] {
-        let _ = write!(id, "{byte:02x}");
-    }
-    id
 }
 
 /// Appends credential IDs to a bounded list.
-fn remember(list: &mut Vec<String>, ids: Vec<String>) {
+pub(super) fn remember(list: &mut Vec<String>, ids: Vec<String>) {
     for id in ids {
         list.retain(|other| *other != id);
         list.drain(..list.len().saturating_sub(REVOKED_KEYS_MAX - 1));
@@ -315,9 +302,10 @@ impl AccessRules {
         for requested in credentials {
             let id = credential_id(requested);
             let taken = |owner: &str| MetaRejection::CredentialTaken {
-                what: match certificate_name(requested) {
-                    Some(name) => format!("certificate name {name:?}"),
-                    None => format!("key ID {id}"),
+                what: match (certificate_name(requested), token_match(requested)) {
+                    (Some(name), _) => format!("certificate name {name:?}"),
+                    (None, Some(token)) => format!("token {:?}", token.to_string()),
+                    (None, None) => format!("key ID {id}"),
                 },
                 user: owner.to_owned(),
             };
@@ -358,8 +346,13 @@ impl AccessRules {
             return Err(MetaRejection::LastAdministrator {
                 why: format!(
                     "user {:?} is the only enabled administrator with a valid credential, and a closed cluster needs \
-                     one; first run `mainstem user create NAME --role admin`, or give this user another key",
-                    leaving.name()
+                     one; first run `mainstem user create NAME --role admin`, or give this user another key{}",
+                    leaving.name(),
+                    if self.view.issuers.len() > 0 {
+                        " (tokens do not count)"
+                    } else {
+                        ""
+                    }
                 ),
             });
         }
@@ -398,11 +391,11 @@ impl MetaMachine {
                 && update.add_credentials.iter().all(|added| credential_id(added) != *id)
         });
         let is_carried = self.access.view().carried(&update.name).is_some();
-        let adds_certificate = update
+        let adds_name = update
             .add_credentials
             .iter()
-            .any(|added| certificate_name(added).is_some());
-        if !is_carried || adds_certificate || !self.cluster.has(FrozenRule::CarriedUserKeys) {
+            .any(|added| credential_name(added).is_some());
+        if !is_carried || adds_name || !self.cluster.has(FrozenRule::CarriedUserKeys) {
             home_credentials(&update.name, &update.add_credentials)?;
         }
         let commit = if !is_carried {

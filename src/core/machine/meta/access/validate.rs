@@ -11,9 +11,10 @@ use crate::model::access::{
     ANONYMOUS, ROLE_ADMIN, SYSTEM_NAMESPACE, check_role_name, check_user_name, contains_key, is_key_id, split_user_name,
 };
 use crate::model::limits::{CREDENTIAL_TEXT_BYTES_MAX, CREDENTIALS_MAX, GRANTS_BYTES_MAX, USER_ROLES_MAX};
-use crate::wire::access::{Grant, GrantError, GrantSet, is_built_in_role};
+use crate::wire::access::{Grant, GrantError, GrantSet, credential_id, is_built_in_role};
 use crate::wire::internal::v1 as pb;
 use crate::wire::spec;
+use crate::wire::token::CLAIMS;
 use crate::wire::v1::{self, AccessMode, credential::Kind};
 
 type Checked = Result<(), MetaRejection>;
@@ -97,6 +98,19 @@ fn is_nkey(text: &str) -> bool {
     text.len() == NKEY_BYTES && text.starts_with('U') && nkeys::from_public_key(text).is_ok()
 }
 
+fn token_match(token: &v1::TokenMatch) -> Checked {
+    check_role_name(&token.issuer).map_err(|error| bad_user(format!("invalid issuer name: {error}")))?;
+    if !CLAIMS.contains(&token.claim.as_str()) {
+        return Err(bad_user(
+            "a token is matched by one of the claims sub, email and groups",
+        ));
+    }
+    if token.value.is_empty() {
+        return Err(bad_user("the value of the claim is empty"));
+    }
+    credential_text("the value of the claim", &token.value)
+}
+
 fn credential(credential: &v1::Credential) -> Checked {
     credential_text("the description of a credential", &credential.description)?;
     credential_text("the ID of a credential", &credential.id)?;
@@ -122,6 +136,7 @@ fn credential(credential: &v1::Credential) -> Checked {
         )),
         Some(Kind::CertificateName(name)) if name.is_empty() => Err(bad_user("the certificate name is empty")),
         Some(Kind::CertificateName(name)) => credential_text("the certificate name", name),
+        Some(Kind::Token(token)) => token_match(token),
     }
 }
 
@@ -179,12 +194,7 @@ pub fn check_carried_user(user: &v1::User) -> Result<(), MetaRejection> {
     user_name(&user.name)?;
     nats_namespace(&user.nats_namespace)?;
     additions(split_user_name(&user.name).1, &[], &[], &user.credentials)?;
-    if !user.roles.is_empty()
-        || user
-            .credentials
-            .iter()
-            .any(|held| held.id != super::credential_id(held))
-    {
+    if !user.roles.is_empty() || user.credentials.iter().any(|held| held.id != credential_id(held)) {
         return Err(bad_user(
             "a carried user cannot have roles, or a credential with a wrong ID",
         ));

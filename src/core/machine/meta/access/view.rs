@@ -59,20 +59,20 @@ pub(super) fn is_valid(credential: &v1::Credential, now_us: u64) -> bool {
 /// Returns whether a user can authenticate with this cluster and manage its access rules.
 pub(super) fn can_administer(user: &v1::User, now_us: u64) -> bool {
     let is_local = split_user_name(&user.name).0.is_none();
-    // Nkeys and passwords work only for NATS clients, which cannot manage access.
+    // Nkeys and passwords work only for NATS clients, which cannot manage access. Tokens depend on a provider.
     let is_usable = |credential: &v1::Credential| {
         is_valid(credential, now_us)
-            && !matches!(credential.kind, Some(Kind::Nkey(_)))
+            && !matches!(credential.kind, Some(Kind::Nkey(_) | Kind::Token(_)))
             && !is_password_id(&credential.id)
     };
     let has_credential = user.credentials.iter().any(is_usable);
     is_local && !user.disabled && has_admin_role(user) && has_credential
 }
 
-pub(in crate::machine::meta) fn certificate_name(credential: &v1::Credential) -> Option<&str> {
+pub(super) fn certificate_name(credential: &v1::Credential) -> Option<&str> {
     match &credential.kind {
         Some(Kind::CertificateName(name)) => Some(name),
-        Some(Kind::KeySha256(_) | Kind::Nkey(_)) | None => None,
+        Some(Kind::KeySha256(_) | Kind::Nkey(_) | Kind::Token(_)) | None => None,
     }
 }
 
@@ -80,7 +80,7 @@ pub(super) fn parse_grants(grants: &[v1::Grant]) -> Result<Vec<Grant>, GrantErro
     grants.iter().map(Grant::parse).collect()
 }
 
-/// The access mode, users, roles and namespace quotas at one revision of the catalog.
+/// The access mode, users, roles, issuers and namespace quotas at one revision of the catalog.
 ///
 /// Successive snapshots share their unchanged entries. Roles are resolved on each lookup, so changing a role does not
 /// touch its users.
@@ -97,6 +97,7 @@ pub struct AccessView {
     /// The users of each role, by role name and user name.
     members: SharedMap<(Arc<str>, Arc<str>), Arc<UserView>>,
     pub(super) quotas: SharedMap<Arc<str>, Arc<v1::NamespaceQuota>>,
+    pub(super) issuers: SharedMap<Arc<str>, Arc<v1::Issuer>>,
     pub(super) copies: Copies,
 }
 
@@ -122,6 +123,7 @@ impl Default for AccessView {
             certificates: SharedMap::default(),
             members: SharedMap::default(),
             quotas: SharedMap::default(),
+            issuers: SharedMap::default(),
             copies: Copies::default(),
         };
         for role in built_in_roles() {
@@ -174,7 +176,7 @@ impl AccessView {
         self.users.after(name).map(|(_, user)| user)
     }
 
-    /// Looks up an API key or a certificate by its ID. The credential may have expired, and its user may be disabled.
+    /// Looks up a credential by its ID. It may have expired, and its user may be disabled.
     pub fn credential(&self, id: &str) -> Option<(&Arc<UserView>, &v1::Credential)> {
         let user = self.credentials.get(id)?;
         Some((user, user.credential(id)?))

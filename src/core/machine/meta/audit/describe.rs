@@ -2,12 +2,12 @@
 
 use std::fmt::Display;
 
-use crate::machine::meta::access::{ADMIN_USER, AccessRules, certificate_name, credential_id};
+use crate::machine::meta::access::{ADMIN_USER, AccessRules};
 use crate::machine::meta::node_table::NodeTable;
 use crate::machine::meta::spec_of;
 use crate::machine::meta::stream_table::StreamTable;
 use crate::model::NodeId;
-use crate::wire::access::{Grant, mode_name};
+use crate::wire::access::{Grant, credential_id, credential_name, mode_name};
 use crate::wire::internal::v1::{self as pb, meta_command::Op};
 use crate::wire::spec;
 use crate::wire::v1::{self, AccessMode};
@@ -44,7 +44,7 @@ fn grants(grants: &[v1::Grant]) -> String {
 
 /// Lists credentials by ID, without the hashes of keys.
 fn credentials(credentials: &[v1::Credential]) -> String {
-    list(credentials.iter().map(|credential| match certificate_name(credential) {
+    list(credentials.iter().map(|credential| match credential_name(credential) {
         Some(name) => format!("{} ({name})", credential_id(credential)),
         None => credential_id(credential),
     }))
@@ -68,6 +68,33 @@ fn user_quota(quota: Option<v1::UserQuota>) -> String {
             limit(quota.read_bytes_per_second)
         )
     }))
+}
+
+fn issuer_set(access: &AccessRules, issuer: &v1::Issuer) -> pb::AuditEvent {
+    let current = access.view().issuer(&issuer.name);
+    let state = issuer.state.as_ref().or_else(|| current?.state.as_ref());
+    let keys = state.into_iter().flat_map(|state| &state.keys);
+    let group_roles = issuer.group_roles.iter();
+    let details = [
+        ("url", list(state.map(|state| &state.url))),
+        ("discovery_url", issuer.discovery_url.clone()),
+        ("keys", list(keys.map(|key| &key.id))),
+        ("audiences", list(&issuer.audiences)),
+        ("lifetime_max_s", issuer.lifetime_max().as_secs().to_string()),
+        ("groups_claim", issuer.groups_claim.clone()),
+        (
+            "group_roles",
+            list(group_roles.map(|one| format!("{}={}", one.group, one.role))),
+        ),
+        ("carried_from", list(&issuer.carried_from)),
+        ("client_id", issuer.client_id.clone()),
+    ];
+    let action = if current.is_some() {
+        "issuer.update"
+    } else {
+        "issuer.create"
+    };
+    event(action, "", &issuer.name, details)
 }
 
 fn user_created(user: &v1::User) -> pb::AuditEvent {
@@ -196,6 +223,8 @@ pub(super) fn describe(
             event("role.update", "", &update.name, details)
         }
         Op::DeleteRole(name) => event("role.delete", "", name, []),
+        Op::SetIssuer(request) => issuer_set(access, request.issuer.as_ref()?),
+        Op::DeleteIssuer(name) => event("issuer.delete", "", name, []),
         Op::SetAccessMode(mode) => {
             let details = [
                 ("mode", mode_name(AccessMode::try_from(*mode).ok()?).to_owned()),
@@ -362,6 +391,7 @@ pub(super) fn describe(
         | Op::UpdateDirectory(_)
         | Op::ShardsUpdated(_)
         | Op::PinRemote(_)
+        | Op::RefreshIssuer(_)
         | Op::RecordAudit(_)
         | Op::TrimAudit(_)
         | Op::EnsureAuditStream(_) => return None,

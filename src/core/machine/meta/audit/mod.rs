@@ -151,6 +151,8 @@ pub fn bounded_event(event: &pb::AuditEvent) -> pb::AuditEvent {
             credential_id: short(&actor.credential_id),
             address: short(&actor.address),
             node: short(&actor.node),
+            token_subject: short(&actor.token_subject),
+            email: short(&actor.email),
         }),
         action: event.action.clone(),
         namespace: short(&event.namespace),

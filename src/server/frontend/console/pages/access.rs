@@ -118,6 +118,7 @@ fn user_table(users: &[v1::User], now_us: u64) -> Html {
                             @match &credential.kind {
                                 Some(Kind::CertificateName(name)) => { "certificate " code { (name) } },
                                 Some(Kind::Nkey(nkey)) => { "nkey " code { (nkey) } },
+                                Some(Kind::Token(token)) => { "token " code { (token.to_string()) } },
                                 Some(_) if is_password_id(&credential.id) => { "password " code { (credential.id) } },
                                 Some(Kind::KeySha256(_)) | None => { "key " code { (credential.id) } },
                             }

@@ -206,7 +206,7 @@ impl Account<'_> {
         // The users of another cluster have no credential here, and their access mode depends on that cluster.
         let credential = match &self.access.link {
             Some(cluster) => format!("{cluster} {} {:?}", context.user(), context.mode()),
-            None => context.credential_id().to_owned(),
+            None => context.credential_key(),
         };
         let key = self.key(stream, name, Owner::Credential(credential, pull.rank));
         // A task unregisters under the same lock, so it cannot miss the request.

@@ -1,5 +1,6 @@
-//! Administration of users, roles, quotas and the access mode. The catalog validates and applies the changes.
+//! Administration of users, roles, issuers, quotas and the access mode. The catalog validates and applies the changes.
 
+mod issuers;
 mod page;
 mod report;
 pub(super) mod shared;
@@ -120,6 +121,7 @@ impl AccessHandler {
             credential_id: context.credential_id().to_owned(),
             mode: context.mode().into(),
             expires_us: context.expires_us(),
+            token_subject: context.token_subject().to_owned(),
             ..v1::WhoAmIResponse::default()
         };
         if let Some(account) = context.account(&access).filter(|account| !account.is_disabled()) {
@@ -129,6 +131,15 @@ impl AccessHandler {
             response.grants = access.without_roles(user).grants;
         }
         Ok(response)
+    }
+
+    pub async fn renew_sessions(
+        &self,
+        context: &RequestContext,
+        request: v1::RenewSessionsRequest,
+    ) -> Result<v1::RenewSessionsResponse, ServiceError> {
+        let renewed = context.renew_sessions(&request.renewal_id)?;
+        Ok(v1::RenewSessionsResponse { renewed })
     }
 
     pub async fn set_access_mode(
@@ -185,6 +196,8 @@ impl AccessHandler {
             self.admission
                 .ensure_accepting_changes(&context.uncounted(), Permission::Admin)?;
             self.omit_withdrawn_credentials(user).await?;
+        } else if let Ok(user) = &user {
+            self.check_issuers(context, &user.credentials).await?;
         }
         let op = user.map(Op::CreateUser);
         let (change, propagation) = self.change(context, request.request_id, op).await?;
@@ -244,6 +257,7 @@ impl AccessHandler {
         context: &RequestContext,
         mut request: v1::UpdateUserRequest,
     ) -> Result<v1::UpdateUserResponse, ServiceError> {
+        self.check_issuers(context, &request.add_credentials).await?;
         let request_id = std::mem::take(&mut request.request_id);
         let (change, propagation) = self.change(context, request_id, Ok(Op::UpdateUser(request))).await?;
         Ok(v1::UpdateUserResponse {

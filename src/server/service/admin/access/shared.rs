@@ -1,6 +1,11 @@
 //! Requests that compare this cluster's users with those of a linked cluster.
+//!
+//! Restoring users needs an administrator of the rebuilt cluster. Otherwise a link could create local users, whom no link
+//! limits.
 
 use std::time::Duration;
+
+use mainstem_protocol::feature::Feature;
 
 use super::AccessHandler;
 use crate::access::Failover;
@@ -70,6 +75,7 @@ impl AccessHandler {
         };
         let (mut users, mut request) = (Vec::new(), pb::ShareUsersRequest::default());
         request.set_list(list);
+        request.accepts_tokens = Feature::Tokens.is_active(self.control.view().feature_level());
         loop {
             let page = tokio::time::timeout(PAGE_TIMEOUT, self.operations.remote_users(cluster, request.clone())).await;
             let page = page.map_err(|_| failed(reason::CLUSTER_UNREACHABLE, "it is not responding"))?;

@@ -105,6 +105,7 @@ impl Session {
             Some(reason) = sent_away => End::GoAway(reason),
             () = ClientConnection::frozen(self.context.connection()) => End::GoAway(UNRESPONSIVE),
             () = drained(&mut draining) => End::GoAway("the node is stopping"),
+            () = self.context.token_expired() => End::GoAway("the client's token has expired"),
             () = self.consumer.stream.removal.cancelled() => End::Rejected(ReadError::Removed.into()),
             () = self.consumer.stream.reshaping.cancelled() => End::GoAway(CHANGED),
             error = self.handler.resolver.taken_over(&self.consumer.stream) => End::Rejected(error),
