@@ -71,6 +71,11 @@ backup:
   extraVolumes: []
   extraVolumeMounts: []
 
+# Issuers of tokens by name, with the settings of `mainstem apply`. A Job registers them after each installation or upgrade.
+# To remove one, also run `mainstem issuer rm`. With `kubernetes`, the nodes' pods get a service-account token.
+# For example: { k8s-eu: { kubernetes: true, audiences: [mainstem] } }
+issuers: {}
+
 # The nodes' service account, for example with a cloud identity for tiered storage.
 serviceAccount:
   create: false

@@ -2,6 +2,7 @@ package mainstem_test
 
 import (
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"os"
@@ -51,6 +52,7 @@ func TestInvalidSettingsNameTheCause(t *testing.T) {
 		"without TLS":  {Servers: []string{"example.invalid:7411"}, Key: "mst_a"},
 		"one API key":  {Servers: local, KeyFile: os.DevNull},
 		"PEM":          {Servers: local, CAFile: os.DevNull},
+		"Web Token":    {Servers: local, TokenFile: os.DevNull},
 		"no such file": {Servers: local, KeyFile: filepath.Join(t.TempDir(), "key")},
 	} {
 		if _, err := mainstem.NewClient(config); err == nil || !strings.Contains(err.Error(), cause) {
@@ -70,6 +72,68 @@ func TestKeyAndTLS(t *testing.T) {
 	config.KeyFile = filepath.Join(t.TempDir(), "key")
 	check(os.WriteFile(config.KeyFile, []byte("\uFEFF"+os.Getenv("CLOSED_KEY")+"\r\n"), 0o600))
 	check(ensure())
+}
+
+func TestTokenFile(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "token")
+	check(os.WriteFile(file, []byte(os.Getenv("CLOSED_TOKEN")+"\n"), 0o600))
+	servers := []string{os.Getenv("CLOSED_SERVER")}
+	client := must(mainstem.NewClient(mainstem.Config{Servers: servers, CAFile: os.Getenv("CLOSED_CA"), TokenFile: file}))
+	defer client.Close()
+	equal(t, must(pb.NewAccessServiceClient(client.Conn()).WhoAmI(ctx, &pb.WhoAmIRequest{})).TokenSubject, "sso:pod")
+}
+
+func TestWorkerSurvivesTheRotationOfItsKeyFile(t *testing.T) {
+	config := mainstem.Config{Servers: []string{os.Getenv("CLOSED_SERVER")}, CAFile: os.Getenv("CLOSED_CA")}
+	config.Key = os.Getenv("CLOSED_KEY")
+	admin := must(mainstem.NewClient(config))
+	defer admin.Close()
+	access, ids := pb.NewAccessServiceClient(admin.Conn()), []string{"first0", "second", "third0"}
+	key := func(id string) []byte { return []byte("mst_" + id + "_" + strings.Repeat("B", 43)) }
+	user := &pb.User{Name: "rotated", Roles: []string{"admin"}}
+	for _, id := range ids {
+		hash := sha256.Sum256(key(id))
+		user.Credentials = append(user.Credentials, &pb.Credential{Id: id, Kind: &pb.Credential_KeySha256{KeySha256: hash[:]}})
+	}
+	must(access.CreateUser(ctx, &pb.CreateUserRequest{User: user}))
+	check(admin.EnsureStream(ctx, &pb.StreamSpec{Name: "rotation"}))
+	check(admin.EnsureConsumer(ctx, &pb.ConsumerSpec{Stream: "rotation", Name: "c"}))
+
+	retries, attempts, ended := make(chan string, 100), make(chan uint32, 100), make(chan error, 1)
+	config.Key, config.KeyFile = "", filepath.Join(t.TempDir(), "key")
+	config.Logf = func(format string, args ...any) { retries <- fmt.Sprintf(format, args...) }
+	check(os.WriteFile(config.KeyFile, key(ids[0]), 0o600))
+	client := must(mainstem.NewClient(config))
+	defer client.Close()
+	running, stop := context.WithCancel(ctx)
+	defer stop()
+	go func() {
+		ended <- client.Work(running, "rotation", "c", mainstem.WorkOptions{}, func(_ context.Context, job *mainstem.Job) error {
+			attempts <- job.Attempt
+			return nil
+		})
+	}()
+	process := func() {
+		must(admin.Publish(ctx, mainstem.Message{Subject: "rotation"}))
+		select {
+		case attempt := <-attempts:
+			equal(t, attempt, uint32(1))
+		case err := <-ended:
+			t.Fatal(err)
+		}
+	}
+	rotate := func(from, to string, delay time.Duration) {
+		check(os.WriteFile(config.KeyFile+".new", key(to), 0o600))
+		check(os.Rename(config.KeyFile+".new", config.KeyFile))
+		time.Sleep(delay)
+		must(access.UpdateUser(ctx, &pb.UpdateUserRequest{Name: "rotated", RemoveCredentials: []string{from}}))
+		process()
+	}
+	process()
+	// With time for a renewal, the session is not interrupted. Without, the client reconnects.
+	rotate(ids[0], ids[1], 4*time.Second)
+	equal(t, len(retries), 0)
+	rotate(ids[1], ids[2], 0)
 }
 
 func TestErrorsHaveKinds(t *testing.T) {

@@ -6,7 +6,7 @@ use super::{
     Benchmark, backup, compression, console, consume, create, deliver, disk, event_streams, everyday, failover, filter,
     go_client, grants, idle_consumers, kafka, kafka_fetch, kafka_peer, kv, many_streams, memory, mirror, nats_clients,
     nats_remote, publish, publish_latency, read, rebuild, region_failover, regions, reports, restart, revocation,
-    rolling, scaling, scrub, selective, shards, shared_names, spread, tier_life, tiering, unary, waits,
+    rolling, scaling, scrub, selective, shards, shared_names, spread, tier_life, tiering, tokens, unary, waits,
 };
 use crate::payload::Order;
 
@@ -294,6 +294,12 @@ pub const ALL: &[Benchmark] = &[
         about: "CPU time per published message with subject grants. Target: at most 1.05 x that of an open cluster",
         timeout: TIMEOUT,
         measure: |lab, name| Box::pin(grants::publish_cost(lab, name)),
+    },
+    Benchmark {
+        name: "unary-token",
+        about: "CPU time per unary publish with a token. Target: at most 1.05 x that with an API key",
+        timeout: TIMEOUT,
+        measure: |lab, name| Box::pin(tokens::unary_cost(lab, name)),
     },
     Benchmark {
         name: "http-pub-one",

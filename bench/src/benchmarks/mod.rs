@@ -43,6 +43,7 @@ mod shared_names;
 mod spread;
 mod tier_life;
 mod tiering;
+mod tokens;
 mod unary;
 mod waits;
 

@@ -29,9 +29,14 @@
 {{- with .Values.serviceAccount }}{{ if .name }}{{ .name }}{{ else if .create }}{{ $.Release.Name }}{{ end }}{{ end -}}
 {{- end }}
 
+{{/* Not empty if the nodes fetch keys from the API server. */}}
+{{- define "mainstem.usesApiServer" -}}
+{{- range .Values.issuers }}{{ if .kubernetes }}true{{ end }}{{ end -}}
+{{- end }}
+
 {{/* Takes a volume. Kubernetes would silently replace one that has the name of a volume claim template. */}}
 {{- define "mainstem.extraVolume" -}}
-{{- if has .name (list "data" "config" "backup") }}{{ fail (print "the volume name " .name " is reserved") }}{{ end }}
+{{- if has .name (list "data" "config" "backup" "issuer-discovery") }}{{ fail (print "the volume name " .name " is reserved") }}{{ end }}
 {{- toJson . -}}
 {{- end }}
 

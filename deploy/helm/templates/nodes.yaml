@@ -164,12 +164,25 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /var/lib/mainstem }
             - { name: config, mountPath: /etc/mainstem, readOnly: true }
+            {{- if include "mainstem.usesApiServer" . }}
+            - { name: issuer-discovery, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true }
+            {{- end }}
             {{- range .Values.extraVolumeMounts }}
             - {{ toJson . }}
             {{- end }}
       volumes:
         {{- range .Values.extraVolumes }}
         - {{ include "mainstem.extraVolume" . }}
+        {{- end }}
+        {{- if include "mainstem.usesApiServer" . }}
+        - name: issuer-discovery
+          projected:
+            defaultMode: 0440
+            sources:
+              - serviceAccountToken: { path: token }
+              - configMap:
+                  name: kube-root-ca.crt
+                  items: [{ key: ca.crt, path: ca.crt }]
         {{- end }}
         - name: config
           projected:

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import secrets
 import subprocess
+import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -16,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from issuers import GRACE_SECONDS, Issuer, replace_file
 from mainstem import (
     AccessDenied,
     Client,
@@ -381,3 +383,50 @@ def test_key_file_encodings(tmp_path: Path, encoding: str, mark: str) -> None:
     config = Config.of("127.0.0.1:7411", key_file=tmp_path / "windows")
     assert config.key and config.key.header == ("authorization", f"Bearer {key}")
     assert key[11:] not in repr(config)
+
+
+def test_session_outlives_the_token_that_opened_it(closed: ClosedCluster, stream: str, tmp_path: Path) -> None:
+    issuer, file, lifetime = Issuer(tmp_path), tmp_path / "token", 4
+    closed.run(*issuer.registration)
+    closed.run("user", "create", "pod", "--token=sso:sub=pod", "--consume", stream)
+    closed.admin.create_stream(stream)
+    # This consumer would redeliver its unacknowledged message after a reconnection.
+    closed.admin.create_consumer(stream, "c", sharing="exclusive", ack_wait=600)
+    closed.admin.publish(stream, "held")
+    replace_file(file, issuer.sign("pod", lifetime))
+    ended = time.monotonic() + lifetime + GRACE_SECONDS
+    with Client(closed.address, token_file=file) as client, client.consumer(stream, "c") as consumer:
+        held = next(consumer)
+        replace_file(file, issuer.sign("pod"))
+        assert consumer.next(timeout=ended + 0.5 - time.monotonic()) is None
+        held.ack(confirm=True)
+        assert client.whoami().token_subject == "sso:pod"
+
+
+def test_worker_survives_the_rotation_of_its_key_file(closed: ClosedCluster, stream: str, tmp_path: Path) -> None:
+    file, new = closed.create_user("rotated", "--consume", stream), tmp_path / "new.key"
+    closed.run("key", "create", "rotated", "--key-out", str(new))
+    closed.admin.create_stream(stream)
+    closed.admin.create_consumer(stream, "c")
+    closed.admin.publish(stream, "before")
+    with closed.client(file) as client, client.consumer(stream, "c") as consumer:
+        next(consumer).ack(confirm=True)
+        old = client.whoami().credential_id
+        replace_file(file, new.read_text())
+        closed.run("key", "revoke", str(old))
+        assert client.whoami().credential_id != old
+        closed.admin.publish(stream, "after")
+        next(consumer).ack(confirm=True)
+
+
+def test_token_file_is_checked_without_revealing_it(tmp_path: Path) -> None:
+    file, token = tmp_path / "token", f"eyJ.{'x' * 100}.y"
+    file.write_text(f"{token} secret")
+    for path in (file, token):
+        with pytest.raises(InvalidArgument) as raised:
+            Config.of("127.0.0.1:1", token_file=path)
+        assert "xxx" not in str(raised.value)
+    file.write_text(f"{token}\r\n", encoding="utf-16")
+    bearer = Config.of("127.0.0.1:1", token_file=file).key
+    file.unlink()
+    assert bearer and bearer.reload(0.0) == 0 and bearer.header[1] == f"Bearer {token}"

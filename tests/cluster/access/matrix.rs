@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use mainstem::client::BucketSettings;
+use serde_json::json;
 
 use super::{closed, consumer_spec, create_consumer, message};
 use crate::harness::access::user;
 use crate::harness::http::Http;
+use crate::harness::tokens::{Provider, token_credential};
 use crate::harness::{Api, Cluster};
 
 /// Stands for every authenticated user.
@@ -42,6 +44,8 @@ impl Matrix {
             grpc: admin.with_authorization(None),
             http: Http::new(cluster[0].client_addr()),
         };
+        let provider = Provider::start().await;
+        admin.add_issuer(provider.issuer("sso")).await;
         let mut users = BTreeMap::new();
         for (name, grants) in [
             ("nothing", &[][..]),
@@ -61,8 +65,17 @@ impl Matrix {
             ("manage-operate", &["manage orders", "manage KV_orders", "operate */*"]),
             ("publish-read", &["publish,read orders", "publish,read KV_orders"]),
         ] {
-            let key = admin.create_user(user(name, grants)).await;
-            let (grpc, http) = (admin.with_key(&key), anonymous.http.key(key.expose()));
+            let mut user = user(name, grants);
+            user.credentials.push(token_credential(&format!("sso:sub={name}")));
+            let key = admin.create_user(user).await;
+            // A user has the same rights with either credential, so some users present their token.
+            let secret = if ["neighbour", "consume", "manage", "publish-read"].contains(&name) {
+                provider.sign(name, json!({}))
+            } else {
+                key.expose().to_owned()
+            };
+            let grpc = admin.with_authorization(Some(&format!("Bearer {secret}")));
+            let http = anonymous.http.key(&secret);
             users.insert(name, Caller { grpc, http });
         }
         Self {

@@ -130,6 +130,8 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
         "WhoAmI" | "GetServerInfo" | "ListStreams" | "ListMirrors" | "ListNamespaceQuotas" => (EVERYONE, Vec::new()),
         "SetAccessMode" | "GetAccessReport" | "CreateUser" | "GetUser" | "ListUsers" | "UpdateUser" | "DeleteUser"
         | "CreateRole" | "ListRoles" | "UpdateRole" | "DeleteRole" | "SetNamespaceQuota" => ("", Vec::new()),
+        "SetIssuer" | "ListIssuers" | "DeleteIssuer" => ("", Vec::new()),
+        "RenewSessions" => (EVERYONE, encode(json!({"renewalId": "0123456789abcdef"}))),
         "GetCluster" | "ListNodes" | "WatchEvents" | "Plan" | "ListRemotes" | "GetUpgrade" => ("operate", Vec::new()),
         "StepDown" | "MoveReplica" | "DrainNode" | "UndrainNode" | "RemoveNode" | "SetRemote" | "RemoveRemote"
         | "UpdateUpgrade" => ("operate", Vec::new()),

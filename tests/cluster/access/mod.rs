@@ -4,9 +4,11 @@ mod credentials;
 mod matrix;
 mod methods;
 mod quotas;
+mod rotation;
 mod routes;
 mod sessions;
 mod subjects;
+mod tokens;
 mod visibility;
 mod watched;
 

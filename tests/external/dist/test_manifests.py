@@ -50,7 +50,7 @@ def check_kubernetes(program: Path, manifest: str, directory: Path) -> None:
     for variable in container["env"]:
         value = variable.get("value", "mainstem")
         environment[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda match: environment[match[1]], value)
-    (volume,) = (volume for volume in pod["volumes"] if "projected" in volume)
+    (volume,) = (volume for volume in pod["volumes"] if "projected" in volume and volume["name"] != "issuer-discovery")
     (mount,) = (mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] == volume["name"])
     sources = [source for entry in volume["projected"]["sources"] for source in entry.values()]
     files = {f"{mount}/{item['path']}" for source in sources for item in source["items"]}
@@ -87,6 +87,7 @@ def helm(command: str, values: str) -> subprocess.CompletedProcess[str]:
         "tls.enabled=false,nats.enabled=false,scaleGuard=false,backup.claim=backups",
         "tls.secret=tls,zones=true,podMonitor.enabled=true,podMonitor.keySecret=observer,"
         "backup.url=s3://acme/prod,backup.secret=aws,"
+        "issuers.k8s.kubernetes=true,issuers.k8s.audiences={mainstem},"
         f"serviceAccount.create=true,{EXTRAS.format('')},{EXTRAS.format('backup.')},"
         "gateway.secret=links,gateway.remotes={us us:7414 allow=read},env.MAINSTEM_MESSAGE_IDS_MAX=64000000",
     ],
@@ -146,6 +147,13 @@ def test_helm_service_account(values: str, name: str | None) -> None:
         assert (metadata["name"], metadata["annotations"]) == (name, {"role": "tier"})
     else:
         assert "ServiceAccount" not in found
+
+
+@pytest.mark.parametrize("source", ["kubernetes=true", "url=https://sso.invalid"])
+def test_helm_gives_the_nodes_a_token_only_for_a_kubernetes_issuer(source: str) -> None:
+    rendered = helm("template shop", f"tls.secret=tls,issuers.a.{source},issuers.a.audiences={{mainstem}}")
+    assert ("serviceAccountToken" in rendered.stdout) == source.startswith("kubernetes")
+    assert "[issuers.a]" in rendered.stdout
 
 
 def test_helm_restarts_the_nodes_for_another_cloud_identity() -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from deployment import Deployment
+from issuers import Issuer
 from servers import Server, cli, freeze, go, leaders, program, until
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -49,12 +50,17 @@ def test_library(server, tmp_path):
     closed = Server(tmp_path, *tls, "--admin-key-file", key)
     closed.start()
     try:
+        issuer, address = Issuer(tmp_path), closed.address.replace("127.0.0.1", "localhost")
+        admin = (f"--tls-ca={certificates}/ca.pem", f"--key-file={key}")
+        cli(address, *issuer.registration, *admin)
+        cli(address, "user", "create", "pod", "--role=admin", "--token=sso:sub=pod", *admin)
         go(
             *("test", "-count=1", "-vet=off", "mainstem", "mainstem/otelmainstem"),
             MAINSTEM_SERVER=server.address,
-            CLOSED_SERVER=closed.address.replace("127.0.0.1", "localhost"),
+            CLOSED_SERVER=address,
             CLOSED_CA=str(certificates / "ca.pem"),
             CLOSED_KEY=key.read_text(),
+            CLOSED_TOKEN=issuer.sign("pod"),
         )
     finally:
         closed.kill()

@@ -15,9 +15,10 @@ from pathlib import Path
 from typing import Any
 
 SUBNET = "10.77.0"
+ISSUER = "https://kubernetes.default.svc.cluster.local"
 CONTROLLERS = (
     "statefulset,job,deployment,replicaset,disruption,serviceaccount,garbagecollector,"
-    "persistentvolume-binder,pvc-protection"
+    "persistentvolume-binder,pvc-protection,root-ca-cert-publisher"
 )
 
 
@@ -58,13 +59,20 @@ class ControlPlane:
         run("ip link add name pods address 02:00:00:00:00:01 up type bridge")
         run(f"ip address add {SUBNET}.1/24 dev pods")
         cert, key, tokens = directory / "api.crt", directory / "api.key", directory / "tokens"
+        self.ca = ca = directory / "ca.crt"
         run(
-            "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=api -addext subjectAltName=IP:127.0.0.1 "
-            f"-out {cert} -keyout {key}"
+            "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ca -addext keyUsage=keyCertSign "
+            f"-out {ca} -keyout {directory}/ca.key"
         )
-        self._tls = ssl.create_default_context(cafile=cert)
+        run(f"openssl req -newkey rsa:2048 -nodes -subj /CN=api -out {directory}/api.csr -keyout {key}")
+        (directory / "api.ext").write_text(f"subjectAltName=IP:127.0.0.1,IP:{SUBNET}.1\nauthorityKeyIdentifier=keyid\n")
+        run(
+            f"openssl x509 -req -in {directory}/api.csr -CA {ca} -CAkey {directory}/ca.key -set_serial 2 "
+            f"-extfile {directory}/api.ext -out {cert}"
+        )
+        self._tls = ssl.create_default_context(cafile=ca)
         tokens.write_text(f"{self._token},admin,admin,system:masters\n")
-        cluster = {"server": "https://127.0.0.1:6443", "certificate-authority": str(cert)}
+        cluster = {"server": "https://127.0.0.1:6443", "certificate-authority": str(ca)}
         config = {
             "clusters": [{"name": "test", "cluster": cluster}],
             "users": [{"name": "test", "user": {"token": self._token}}],
@@ -74,17 +82,19 @@ class ControlPlane:
         self._kubeconfig.touch(0o600)
         self._kubeconfig.write_text(json.dumps(config))
         self._start(f"etcd --data-dir={directory}/etcd --unsafe-no-fsync")
+        # The pods connect through the bridge. The network namespace has no other interface.
         self._start(
-            f"kube-apiserver --etcd-servers=http://127.0.0.1:2379 --bind-address=127.0.0.1 "
+            f"kube-apiserver --etcd-servers=http://127.0.0.1:2379 --bind-address=0.0.0.0 "
             f"--advertise-address={SUBNET}.1 --service-cluster-ip-range=10.78.0.0/24 --authorization-mode=RBAC "
             f"--tls-cert-file={cert} --tls-private-key-file={key} --token-auth-file={tokens} "
-            f"--service-account-key-file={key} --service-account-signing-key-file={key} --service-account-issuer=test "
-            "--disable-admission-plugins=TaintNodesByCondition,ServiceAccount "
+            f"--service-account-key-file={key} --service-account-signing-key-file={key} "
+            f"--service-account-issuer={ISSUER} --disable-admission-plugins=TaintNodesByCondition,ServiceAccount "
             "--feature-gates=PodTopologyLabelsAdmission=true"
         )
         until("the API server is ready", lambda: self.kubectl("get --raw /readyz"))
         flags = f"--kubeconfig={self._kubeconfig} --leader-elect=false --secure-port=0"
-        self._start(f"kube-controller-manager {flags} --controllers={CONTROLLERS} --pvclaimbinder-sync-period=2s")
+        controllers = f"--controllers={CONTROLLERS} --pvclaimbinder-sync-period=2s --root-ca-file={ca}"
+        self._start(f"kube-controller-manager {flags} {controllers}")
         self._start(f"kube-scheduler {flags}")
 
     def _start(self, command: str) -> None:

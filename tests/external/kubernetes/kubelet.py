@@ -1,7 +1,7 @@
 """Runs pods as processes, in place of the kubelet, the volume provisioner and the cluster's DNS.
 
-Each pod has its own IP address, /etc and /var/lib. Images, resource limits and security contexts are ignored, and the
-name of a Service resolves directly to its ready pods.
+Each pod has its own IP address, /etc, /var/lib and /var/run/secrets. Images, resource limits and security contexts are
+ignored, and the name of a Service resolves directly to its ready pods.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Pod:
         run(f"ip link add name {network} master pods up type veth peer name eth0 netns {network}")
         for command in ("link set lo up", "link set eth0 up", f"address add {self.address}/24 dev eth0"):
             run(f"ip -n {network} {command}")
-        for directory in ("bin", "etc", "var/lib"):
+        for directory in ("bin", "etc", "var/lib", "var/run/secrets"):
             (self.root / directory).mkdir(parents=True)
         (self.root / "bin/mainstem").symlink_to(program)
         (self.root / "etc/hosts").symlink_to(plane.directory / f"hosts.{self.namespace}")
@@ -50,6 +50,8 @@ class Pod:
             "PATH": f"{self.root}/bin:/usr/bin:/bin:/usr/sbin:/sbin",
             "HOME": "/var/lib/mainstem",
             "MAINSTEM_DATA_DIR": "/var/lib/mainstem",
+            "KUBERNETES_SERVICE_HOST": f"{SUBNET}.1",
+            "KUBERNETES_SERVICE_PORT": "6443",
         }
         for variable in self._container["env"]:
             self._env[variable["name"]] = self._value(variable)
@@ -65,6 +67,11 @@ class Pod:
             return
         for entry in volume["projected"]["sources"]:
             ((kind, source),) = entry.items()
+            if kind == "serviceAccountToken":
+                account = self.spec.get("serviceAccountName", "default")
+                target.mkdir(parents=True, exist_ok=True)
+                (target / source["path"]).write_text(self._plane.kubectl(f"-n {self.namespace} create token {account}"))
+                continue
             data = self._get(kind, source["name"])["data"]
             for item in source["items"]:
                 path, value = target / item["path"], data[item["key"]]
@@ -86,7 +93,10 @@ class Pod:
 
     def _enter(self) -> list[str]:
         # `ip netns exec` also creates a mount namespace.
-        script = 'mount --bind "$0/etc" /etc && mount --bind "$0/var/lib" /var/lib && cd "$0" && exec "$@"'
+        script = (
+            'mkdir -p /run/secrets && mount --bind "$0/var/run/secrets" /run/secrets && '
+            'mount --bind "$0/etc" /etc && mount --bind "$0/var/lib" /var/lib && cd "$0" && exec "$@"'
+        )
         return ["ip", "netns", "exec", self._network, "sh", "-c", script, str(self.root)]
 
     def _start(self) -> subprocess.Popen[bytes]:

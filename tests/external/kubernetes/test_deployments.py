@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from control_plane import CommandError, ControlPlane, run, until
+from control_plane import ISSUER, SUBNET, CommandError, ControlPlane, run, until
 from kubelet import Kubelet, Pod
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
@@ -257,3 +257,32 @@ def test_link_and_switch_to_tls(chart: Deployment, program: Path) -> None:
     us.wait_until_healthy(3)
     assert "kept" in us.cli("sub orders")
     until("the link is up", lambda: '"up"' in us.pods(0)[0].get("monitor", "/v1/gateways")[1])
+
+
+def test_service_account_tokens(chart: Deployment) -> None:
+    chart.upgrade("issuers.k8s.kubernetes=true,issuers.k8s.audiences={mainstem}")
+    chart.kubectl("rollout status statefulset eu --timeout=300s")
+    chart.wait_until_healthy(len(chart.pods()))
+    assert json.loads(chart.cli("issuer info k8s --json"))["url"] == ISSUER
+    chart.cli("user create shop --token k8s:sub=system:serviceaccount:eu:shop")
+    for account in ("shop", "other"):
+        chart.kubectl(f"create serviceaccount {account}")
+
+    def whoami(request: str) -> str:
+        file = chart.plane.directory / "service-account.jwt"
+        file.write_text(chart.kubectl(f"create token {request}"))
+        return str(json.loads(chart.cli(f"user whoami --json --token-file {file}"))["user"])
+
+    assert whoami("shop --audience mainstem") == "shop"
+    for request, error in [
+        ("shop", "audience"),
+        ("shop --audience mainstem --duration 48h", "lifetime"),
+        ("other --audience mainstem", "selects no user"),
+    ]:
+        with pytest.raises(CommandError, match=error):
+            whoami(request)
+
+    # Without --kubernetes, the node's own token is not sent, even to the API server.
+    flags = f"--url {ISSUER} --audience a --discovery-url https://{SUBNET}.1:6443 --ca-file {chart.plane.ca}"
+    with pytest.raises(CommandError, match=r"status 40[13]"):
+        chart.cli(f"issuer add anonymous {flags}")

@@ -6,7 +6,7 @@ use mainstem_core::wire::v1::RemoteRight;
 
 use super::*;
 
-fn link(rights: &[RemoteRight]) -> Op {
+pub(super) fn link(rights: &[RemoteRight]) -> Op {
     Op::SetRemote(pb::SetRemote {
         remote: Some(v1::Remote {
             name: "eu".into(),
@@ -30,7 +30,7 @@ fn linked_catalog() -> Catalog {
 }
 
 /// Stores `eu/shop`, who may publish to every stream at home.
-fn carry(catalog: &Catalog, credentials: Vec<v1::Credential>) -> Op {
+pub(super) fn carry(catalog: &Catalog, credentials: Vec<v1::Credential>) -> Op {
     Op::CarryUsers(pb::CarryUsers {
         cluster: "eu".into(),
         base_revision: catalog.machine.access().carried_revision("eu"),

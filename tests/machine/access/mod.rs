@@ -4,6 +4,7 @@ mod audit;
 mod audit_stream;
 mod carried;
 mod grants;
+mod issuers;
 mod keys;
 mod modes;
 mod users;

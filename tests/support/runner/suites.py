@@ -48,6 +48,7 @@ QUICK = [
     "cluster/regions::consumers::planned_promotion_redelivers_no_confirmed_ack",
     # Access control, the console and the data of earlier releases.
     "cluster/access::credentials::wrong_key_is_rejected_in_every_mode",
+    "cluster/access::tokens::wrong_token_has_a_reason_and_never_becomes_anonymous",
     "node/console::pages::*",
     "cluster/backup::golden::*",
 ]

@@ -78,7 +78,11 @@ pub(super) enum Identity {
 
 impl Identity {
     pub fn token(&self) -> Option<&Token> {
-        if let Self::Token(token, _) = self { Some(token) } else { None }
+        if let Self::Token(token, _) = self {
+            Some(token)
+        } else {
+            None
+        }
     }
 
     fn credential_id(&self) -> &str {
@@ -344,7 +348,12 @@ impl RequestContext {
             credential_id: self.credential_id().to_owned(),
             address: self.peer().map(|peer| peer.to_string()).unwrap_or_default(),
             token_subject: self.token_subject().to_owned(),
-            email: self.0.identity.token().map(|token| token.email.clone()).unwrap_or_default(),
+            email: self
+                .0
+                .identity
+                .token()
+                .map(|token| token.email.clone())
+                .unwrap_or_default(),
             ..pb::Actor::default()
         })
     }

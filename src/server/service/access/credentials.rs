@@ -88,7 +88,10 @@ fn mentions_key(value: &[u8]) -> bool {
 pub(super) fn bearer_token(value: &[u8]) -> Option<&[u8]> {
     let value = value.trim_ascii();
     let word = &value[memchr::memrchr(b' ', value).map_or(0, |at| at + 1)..];
-    let word = word.strip_prefix(b"\"").and_then(|word| word.strip_suffix(b"\"")).unwrap_or(word);
+    let word = word
+        .strip_prefix(b"\"")
+        .and_then(|word| word.strip_suffix(b"\""))
+        .unwrap_or(word);
     // The header of a token is a JSON object, and the encoding of `{` starts with `e`.
     (word.starts_with(b"e") && word.contains(&b'.')).then_some(word)
 }
@@ -154,12 +157,19 @@ mod tests {
         let token = "eyJmst_x.y.z";
         for form in ["Bearer JWT", "bearer  JWT ", "JWT", "Token JWT", "Bearer \"JWT\""] {
             let header = form.replace("JWT", token);
-            assert_eq!(Authorization::parse(header.as_bytes()), Authorization::Token(token.as_bytes()), "{form}");
+            assert_eq!(
+                Authorization::parse(header.as_bytes()),
+                Authorization::Token(token.as_bytes()),
+                "{form}"
+            );
         }
         let (mut headers, extensions) = (HeaderMap::new(), Extensions::new());
         for value in ["Basic YTpi", token] {
             headers.append(AUTHORIZATION, HeaderValue::from_static(value));
         }
-        assert_eq!(Credentials::from_http(&headers, &extensions).authorization, Some(token.as_bytes()));
+        assert_eq!(
+            Credentials::from_http(&headers, &extensions).authorization,
+            Some(token.as_bytes())
+        );
     }
 }

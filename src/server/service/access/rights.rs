@@ -32,7 +32,9 @@ pub(super) fn not_ready() -> ServiceError {
 pub(super) fn key_hash(credential: &v1::Credential) -> Option<&[u8; 32]> {
     match credential.kind.as_ref()? {
         v1::credential::Kind::KeySha256(hash) => hash[..].try_into().ok(),
-        v1::credential::Kind::CertificateName(_) | v1::credential::Kind::Nkey(_) | v1::credential::Kind::Token(_) => None,
+        v1::credential::Kind::CertificateName(_) | v1::credential::Kind::Nkey(_) | v1::credential::Kind::Token(_) => {
+            None
+        }
     }
 }
 

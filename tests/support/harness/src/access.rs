@@ -66,6 +66,27 @@ impl Api {
         self.access().update_user(request).await.expect("the user is updated");
     }
 
+    /// Registers or replaces an issuer, once the cluster's version allows that.
+    pub async fn add_issuer(&self, issuer: v1::Issuer) {
+        let request = v1::SetIssuerRequest {
+            issuer: Some(issuer),
+            replace: true,
+            ..Default::default()
+        };
+        crate::until("the cluster supports issuers", async || {
+            let Err(status) = self.access().set_issuer(request.clone()).await else {
+                return true;
+            };
+            assert_eq!(
+                crate::Failure::from(status.clone()).reason,
+                "UPGRADE_BLOCKED",
+                "{status}"
+            );
+            false
+        })
+        .await;
+    }
+
     pub async fn set_mode(&self, mode: v1::AccessMode) {
         let request = v1::SetAccessModeRequest {
             mode: mode.into(),

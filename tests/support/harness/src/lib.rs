@@ -23,6 +23,7 @@ pub mod net;
 pub mod node;
 pub mod ports;
 pub mod retained;
+pub mod tokens;
 pub mod traffic;
 
 pub use api::{Api, Failure};

@@ -99,7 +99,10 @@ fn read_service_account(name: &str) -> Result<String, DiscoveryError> {
 
 fn api_server() -> Result<String, DiscoveryError> {
     let variable = |name: &str| std::env::var(name).map_err(|_| DiscoveryError::NoKubernetes);
-    let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
+    let (host, port) = (
+        variable("KUBERNETES_SERVICE_HOST")?,
+        variable("KUBERNETES_SERVICE_PORT")?,
+    );
     if host.contains(':') {
         Ok(format!("https://[{host}]:{port}"))
     } else {
@@ -245,10 +248,19 @@ mod tests {
         for url in ["https://a.invalid/x", "http://127.0.0.1:1", "http://[::1]:1"] {
             secure_url(url).expect(url);
         }
-        for url in ["http://a.invalid", "file:///keys", "a.invalid", "https://u:secret@a.invalid"] {
+        for url in [
+            "http://a.invalid",
+            "file:///keys",
+            "a.invalid",
+            "https://u:secret@a.invalid",
+        ] {
             assert!(!secure_url(url).expect_err(url).to_string().contains("secret"));
         }
-        assert!(provider("https://a.invalid", None).endpoint("http://127.0.0.1:1").is_err());
+        assert!(
+            provider("https://a.invalid", None)
+                .endpoint("http://127.0.0.1:1")
+                .is_err()
+        );
     }
 
     #[test]
@@ -256,7 +268,10 @@ mod tests {
         let document = r#"{"issuer": "https://a.invalid", "jwks_uri": "https://b.invalid/keys"}"#;
         let configuration = serde_json::from_str(document).unwrap();
         let keys = |token| provider("https://api.invalid:1/x", token).keys_url(&configuration);
-        assert_eq!(keys(Some("t")).unwrap().as_str(), "https://api.invalid:1/openid/v1/jwks");
+        assert_eq!(
+            keys(Some("t")).unwrap().as_str(),
+            "https://api.invalid:1/openid/v1/jwks"
+        );
         assert_eq!(keys(None).unwrap().as_str(), "https://b.invalid/keys");
     }
 }

@@ -16,7 +16,9 @@ pub(crate) enum KeySetError {
     Malformed,
     #[error("the key set contains a private or symmetric key; it must have only public keys")]
     Secret,
-    #[error("the key set has no signing key of a supported type: RSA with at least 2,048 bits, P-256, P-384 or Ed25519")]
+    #[error(
+        "the key set has no signing key of a supported type: RSA with at least 2,048 bits, P-256, P-384 or Ed25519"
+    )]
     Empty,
 }
 
@@ -91,5 +93,9 @@ pub(crate) fn parse_key_set(json: &[u8]) -> Result<Vec<v1::SigningKey>, KeySetEr
         }
     }
     keys.sort_by(|one, other| one.jwk.cmp(&other.jwk));
-    if keys.is_empty() { Err(KeySetError::Empty) } else { Ok(keys) }
+    if keys.is_empty() {
+        Err(KeySetError::Empty)
+    } else {
+        Ok(keys)
+    }
 }

@@ -135,7 +135,11 @@ impl Gate {
             let Err(error) = result else { continue };
             let (at, why) = (Instant::now(), error.message);
             if !failures.contains_key(&issuer.name) {
-                tracing::warn!(issuer = issuer.name, why, "cannot refresh the keys of an issuer; retrying");
+                tracing::warn!(
+                    issuer = issuer.name,
+                    why,
+                    "cannot refresh the keys of an issuer; retrying"
+                );
             }
             failures.insert(issuer.name.clone(), Failure { at, why });
         }

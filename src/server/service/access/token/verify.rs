@@ -116,7 +116,10 @@ fn check_signature<'a>(
     validation.required_spec_claims.clear();
     (validation.validate_exp, validation.validate_aud) = (false, false);
     let (keys, id) = (keys_at(issuer, url), header.kid.as_deref().unwrap_or_default());
-    for stored in keys.iter().filter(|key| id.is_empty() || key.id.is_empty() || key.id == id) {
+    for stored in keys
+        .iter()
+        .filter(|key| id.is_empty() || key.id.is_empty() || key.id == id)
+    {
         let Some(key) = PublicKey::load(stored, header.alg) else {
             continue;
         };
@@ -266,7 +269,9 @@ impl Token {
         if matches.iter().any(|(user, _)| !user.name().contains('/')) {
             matches.retain(|(user, _)| !user.name().contains('/'));
         }
-        let longest_valid = matches.iter().max_by_key(|(_, held)| held.expires_us.unwrap_or(u64::MAX));
+        let longest_valid = matches
+            .iter()
+            .max_by_key(|(_, held)| held.expires_us.unwrap_or(u64::MAX));
         let Some((user, credential)) = longest_valid else {
             return Ok(None);
         };
@@ -282,7 +287,10 @@ impl Token {
     }
 
     fn find_roles(&self, issuer: &v1::Issuer, groups: &BTreeSet<&str>) -> Result<Selection, TokenError> {
-        let given = issuer.group_roles.iter().filter(|given| groups.contains(given.group.as_str()));
+        let given = issuer
+            .group_roles
+            .iter()
+            .filter(|given| groups.contains(given.group.as_str()));
         let roles = BTreeSet::from_iter(given.map(|given| given.role.clone()));
         if roles.is_empty() {
             let wanted = self.token_match(CLAIM_SUBJECT, &self.subject).to_string();

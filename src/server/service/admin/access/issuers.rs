@@ -24,7 +24,10 @@ impl AccessHandler {
         // The catalog rejects an invalid name without repeating it.
         let find_missing = || {
             let names = added.iter().filter_map(token_match).map(|token| &token.issuer);
-            names.filter(|name| check_role_name(name).is_ok()).find(|name| is_missing(name)).cloned()
+            names
+                .filter(|name| check_role_name(name).is_ok())
+                .find(|name| is_missing(name))
+                .cloned()
         };
         if find_missing().is_none() {
             return Ok(());
