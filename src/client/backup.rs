@@ -304,7 +304,12 @@ impl Client {
                 skipped_issuers.push(issuer.name.clone());
             }
         }
-        let has_skipped_issuer = |held: &v1::Credential| matches!(&held.kind, Some(v1::credential::Kind::Token(token)) if skipped_issuers.contains(&token.issuer));
+        let has_skipped_issuer = |held: &v1::Credential| {
+            let Some(v1::credential::Kind::Token(token)) = &held.kind else {
+                return false;
+            };
+            skipped_issuers.contains(&token.issuer)
+        };
         for user in &access.users {
             if user.roles.iter().any(|role| skipped_roles.contains(&role))
                 || user.credentials.iter().any(has_skipped_issuer)

@@ -18,18 +18,22 @@ const MESSAGE_BYTES: usize = 128;
 /// Makes the token about as long as that of a Kubernetes service account.
 const PADDING_BYTES: usize = 500;
 
+async fn publish_until(client: &Client, end: Instant) -> Result<u64> {
+    let mut calls = 0;
+    while Instant::now() < end {
+        let message = Message::new(format!("{STREAM}.a"), vec![0_u8; MESSAGE_BYTES]);
+        client.publish(STREAM, vec![message], None).await?;
+        calls += 1;
+    }
+    Ok(calls)
+}
+
 /// Publishes from all clients for `duration`, and returns the number of calls.
 async fn publish(clients: &[Client], duration: std::time::Duration) -> Result<u64> {
-    let end = Instant::now() + duration;
-    let callers = clients.iter().map(async |client| -> Result<u64> {
-        let mut calls = 0;
-        while Instant::now() < end {
-            let message = Message::new(format!("{STREAM}.a"), vec![0_u8; MESSAGE_BYTES]);
-            client.publish(STREAM, vec![message], None).await?;
-            calls += 1;
-        }
-        Ok(calls)
-    });
+    let (end, mut callers) = (Instant::now() + duration, Vec::new());
+    for client in clients {
+        callers.push(publish_until(client, end));
+    }
     Ok(futures_util::future::try_join_all(callers).await?.into_iter().sum())
 }
 

@@ -39,6 +39,9 @@ enum UserCommand {
     ///
     /// The key is the only text on standard output. With --key-out or --no-key, the command can be repeated: it
     /// succeeds if the user exists with the same settings and key.
+    ///
+    /// Only a hash of a password is sent. A plain password gets a new salt each time, so only a command with a bcrypt hash
+    /// can be repeated. The hash's cost must be at most 14. A carried user logs in with its name at home.
     #[command(visible_alias = "add")]
     Create(Box<CreateArgs>),
     /// List users
@@ -68,7 +71,11 @@ enum UserCommand {
     /// Recreate the users of a rebuilt cluster from the copies in a linked cluster
     ///
     /// Users keep their keys, certificates and stream grants. Roles become grants, and no user becomes an administrator
-    /// or an operator. Existing users are not changed.
+    /// or an operator. Existing users are not changed, and keys that the linked cluster has revoked are omitted.
+    ///
+    /// A user that this cluster creates replaces its carried namesake. To discard an old user, first run `mainstem user rm
+    /// CLUSTER/NAME` in the linked cluster. Grants that were added there are not restored; `mainstem region failback
+    /// --dry-run` prints the commands that add them.
     Restore {
         /// The linked cluster that shares users with this one
         #[arg(long, value_name = "CLUSTER")]

@@ -87,6 +87,14 @@ enum StreamCommand {
     /// Become the owner of a stream's sources and of its `republish` setting, which resumes the paused ones
     ///
     /// These settings use their owner's rights, and pause when the owner loses them. You need the rights to create them.
+    ///
+    /// A setting has no owner, and never pauses, if it was created without a credential before the cluster was closed, or
+    /// before cluster version 7. In an administrator's restore, sources and `republish` keep their owners, and pause while
+    /// the cluster has no such user. In any other restore, they belong to the user who restores them. A schedule keeps its
+    /// owner in the header `Mainstem-Schedule-Owner`. A message with a single delivery time is always delivered.
+    ///
+    /// In a mirror, the owner `bob` becomes `eu/bob`, who needs the same right there after a promotion. The settings of an
+    /// operator or an administrator belong to the cluster `eu/` there, and do not pause unless they were already paused.
     Adopt {
         /// Stream name
         name: String,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use kafka_protocol::messages::{ApiKey, SaslAuthenticateRequest};
+use kafka_protocol::messages::{ApiKey, SaslAuthenticateRequest, SaslHandshakeRequest};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWrite, BufReader, BufWriter};
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::sync::{OnceCell, Semaphore, oneshot};
@@ -181,7 +181,7 @@ async fn reauthenticate(
     input: &mut (impl AsyncBufRead + Unpin),
     responses: &Responses,
 ) -> Result<()> {
-    let (mechanism, response) = Mechanism::negotiate(&frame.decode(header.version)?);
+    let (mechanism, response) = Mechanism::negotiate(&frame.decode::<SaslHandshakeRequest>(header.version)?);
     drop(frame);
     send(responses, header.respond(&response)?).await?;
     let mechanism = mechanism.map_err(|error| error.code)?;

@@ -9,6 +9,7 @@ use mainstem::wire::v1;
 use super::gateways::{end_of, follow};
 use super::{Caller, reason};
 use crate::harness::net::Flow;
+use crate::harness::tokens::Provider;
 use crate::harness::{TIMEOUT, access, until};
 use crate::regions::forwarding::{Region, link};
 
@@ -234,4 +235,33 @@ async fn carried_users_stay_within_the_link_and_the_policy() {
         us_admin.audit().iter().any(|event| event["action"] == "user.carry")
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn token_selects_a_carried_user_once_the_issuer_lists_its_home() {
+    let (eu, us) = tokio::join!(Region::start("eu", &[]), Region::start("us", &[]));
+    link(&eu, &us, RIGHTS).await;
+    let (key, provider) = (ApiKey::generate(), Provider::start().await);
+    let (eu_admin, us_admin) = (close(&eu, &key).await, close(&us, &key).await);
+    for (admin, other) in [(&eu_admin, "us"), (&us_admin, "eu")] {
+        retry(
+            admin,
+            &format!("issuer add sso --url {} --audience mainstem", provider.url),
+        )
+        .await;
+        admin.run(&format!("gateway add {other} --share names,users"));
+    }
+    eu_admin.run("stream create orders");
+    eu_admin.run("user create shop --publish orders --token sso:sub=pod");
+    us_admin.run("region protect --from eu orders");
+    retry(&us_admin, "user info eu/shop").await;
+
+    let shop = us_admin.with_key(&provider.sign("pod", serde_json::json!({})));
+    assert_eq!(reason(shop.who_am_i().await), "BAD_CREDENTIAL");
+    assert_eq!(lockouts(&us, &key, "eu", true).await, ["eu/shop"]);
+    us_admin.run("issuer edit sso --carried-from eu");
+    assert_eq!(shop.who_am_i().await.unwrap(), "eu/shop");
+    assert!(lockouts(&us, &key, "eu", true).await.is_empty());
+    eu_admin.run("user edit shop --remove-token sso:sub=pod");
+    wait_for_login(&shop, "BAD_CREDENTIAL").await;
 }

@@ -25,12 +25,13 @@ def issuer(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory, issuer):
-    """The cluster is open, so a token that became anonymous would be accepted."""
+    """The cluster is only watched, so a token that became anonymous would be accepted."""
     with listener(tmp_path_factory.mktemp("tokens"), "--nats-listen", ANY_PORT) as server:
         cli(server.address, *issuer.registration)
         for name in ("shop", "other"):
             cli(server.address, "user", "create", name, f"--token=sso:sub={name}")
         cli(server.address, "stream", "create", "orders")
+        cli(server.address, "access", "watch")
         yield server
 
 

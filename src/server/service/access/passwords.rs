@@ -1,4 +1,7 @@
 //! Verifies passwords with bounded CPU time. See `docs/internals/nats.md`.
+//!
+//! Hashing uses at most a quarter of the cores, or one. A login that waits too long is disconnected, so that its client
+//! retries. Failures never disable a user.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash, RandomState};

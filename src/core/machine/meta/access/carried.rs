@@ -3,6 +3,8 @@
 //! A copy has all the grants that the user has at home. The link and its policy are applied on each lookup, so changing
 //! them rewrites no user and needs no contact with the home cluster. It raises the access revision, so sessions are
 //! checked again. A copy without a grant on a protected stream is neither listed nor accepted.
+//!
+//! Among linked clusters whose users have the same credential, the first by name wins.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -70,7 +70,7 @@ fn is_loopback(url: &Url) -> bool {
     url.host_str().is_some_and(is_loopback_host)
 }
 
-/// Parses a URL whose responses nobody on the network can change.
+/// Parses a URL whose responses cannot be changed in transit.
 fn secure_url(text: &str) -> Result<Url, DiscoveryError> {
     let is_secure = |url: &Url| url.scheme() == "https" || (url.scheme() == "http" && is_loopback(url));
     let has_no_login = |url: &Url| url.username().is_empty() && url.password().is_none();

@@ -1,4 +1,6 @@
 //! Merges the denial tables of all nodes into the access report, and suggests a command for each row.
+//!
+//! The report omits the console's status pages, and requests that need a credential but no grant, such as listing streams.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
