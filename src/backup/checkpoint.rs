@@ -1,8 +1,12 @@
 //! The progress of a run, from which the next run continues after an interruption.
+//!
+//! A checkpoint holds each shard's segments so far, and the cursor at their end. It is written periodically, and when a
+//! run fails or is stopped. The next run uses it like a previous manifest, unless another run has completed since.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -30,8 +34,8 @@ pub(super) struct PartialRun {
 
 impl PartialRun {
     /// Returns `None` if the checkpoint is damaged or obsolete.
-    pub(super) fn decode(text: &[u8], newest: Option<&RunId>) -> Option<Self> {
-        let run: Self = manifest::decode(KEY_PREFIX, text).ok()?;
+    pub(super) fn decode(store: &Store, key: &str, stored: Bytes, newest: Option<&RunId>) -> Option<Self> {
+        let run: Self = manifest::decode(key, &store.unseal(key, stored).ok()?).ok()?;
         (run.previous.as_ref() == newest.map(|id| &id.run)).then_some(run)
     }
 }
@@ -50,7 +54,7 @@ impl<'a> Checkpoint<'a> {
     pub(super) fn new(store: &'a Store, name: &str) -> Self {
         Checkpoint {
             store,
-            key: format!("{KEY_PREFIX}{name}"),
+            key: format!("{KEY_PREFIX}{name}{}", store.suffix()),
             run: Mutex::default(),
             exists: AtomicBool::new(false),
             unsaved_bytes: AtomicU64::new(0),
@@ -62,7 +66,7 @@ impl<'a> Checkpoint<'a> {
     pub(super) async fn load(&self, newest: Option<&RunId>) -> Result<Option<PartialRun>, Error> {
         let text = self.store.get(&self.key).await?;
         self.exists.store(text.is_some(), Ordering::Relaxed);
-        Ok(text.and_then(|text| PartialRun::decode(&text, newest)))
+        Ok(text.and_then(|text| PartialRun::decode(self.store, &self.key, text, newest)))
     }
 
     pub(super) async fn start(&self, mut run: PartialRun) -> Result<(), Error> {
@@ -100,7 +104,7 @@ impl<'a> Checkpoint<'a> {
             let text = manifest::encode(&*self.run.lock(), manifest::FIRST_FORMAT);
             *size = text.len() as u64;
             self.exists.store(true, Ordering::Relaxed);
-            self.store.put(&self.key, text.into()).await?;
+            self.store.put(&self.key, self.store.seal(&self.key, text)).await?;
             self.unsaved_bytes.fetch_sub(unsaved, Ordering::Relaxed);
         }
         Ok(())

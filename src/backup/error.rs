@@ -48,6 +48,20 @@ pub enum Error {
     /// A prune deleted no data object, because this run is damaged.
     #[error("the backup is damaged: {1}")]
     PruneBlocked(RunId, #[source] Damage),
+    #[error("{0} holds no complete backup run")]
+    NoRuns(Location),
+    #[error("an encryption key must be 32 random bytes in base64")]
+    InvalidEncryptionKey,
+    #[error("{0} is encrypted, and no encryption key was given")]
+    KeyRequired(Location),
+    #[error("{0} is encrypted with another key")]
+    WrongKey(Location),
+    #[error("{0} holds an unencrypted backup")]
+    NotEncrypted(Location),
+    #[error("the new encryption key is the same as the current one")]
+    SameKey,
+    #[error("the backup is damaged, and has no usable copy of its data key: {0}")]
+    DataKeyLost(#[source] Damage),
     #[error("no stream or bucket matches {0}")]
     NoMatch(String),
     #[error("namespace {0} has no streams to back up")]

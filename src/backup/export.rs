@@ -1,4 +1,13 @@
-//! Copies one shard from the cluster to the store.
+//! Copies one shard from the cluster to the store. The next object's pieces are read while the previous object is
+//! compressed and uploaded.
+//!
+//! Every run exports the whole state. That includes the IDs in the deduplication window whose messages retention has
+//! removed, at 16 bytes or more per ID. Large state objects are reused if their digest is unchanged. Pages of trimmed IDs
+//! have content-defined boundaries, so usually only the oldest and the newest pages change.
+//!
+//! Segments below the shard's floor are dropped from the manifest. If individually deleted messages make the segments 1.5
+//! times as large as a full copy, the shard is copied in full. Its lineage stays the same, even if a later run has to
+//! continue that copy. The replaced objects take up space until the earlier runs are pruned.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -235,7 +244,7 @@ impl Exporter<'_> {
         let directory = entry.trim_end_matches(RECOPY_SUFFIX);
         match pending {
             PendingObject::State(buffer) => {
-                let (object, stored) = buffer.compress(&format!("{directory}/state")).await?;
+                let (object, stored) = buffer.encode(self.store, &format!("{directory}/state")).await?;
                 if self.inventory.check(&object).is_err() {
                     self.store.put(&object.key, stored).await?;
                     self.checkpoint.shard(entry, |shard| shard.new_bytes += object.bytes);

@@ -1,7 +1,15 @@
-//! Keeps `prune` from deleting objects that a running backup needs.
+//! Keeps runs, prunes and changes of the encryption key apart.
 //!
-//! A command writes its lease before it lists the others, so at least one of two concurrent commands finds the other.
-//! A run waits with its lease in place, and a prune withdraws its lease while it waits, so they cannot deadlock.
+//! A running backup has objects that no manifest lists yet, and it inherits segments from a manifest that a prune may
+//! delete. Runs can overlap, and so can prunes. A change of the key excludes every other command that takes a lease.
+//!
+//! A command writes its lease before it lists the others, so at least one of two concurrent commands finds the other. This
+//! needs consistent listings, but no conditional writes. A run waits with its lease in place, and other commands withdraw
+//! theirs while they wait, so they cannot deadlock.
+//!
+//! A holder checks its lease before it writes a manifest or deletes an object. A process that is suspended between that
+//! check and its request can still act late; `verify` detects the resulting damage. Restores take no lease, so that they
+//! work with read-only credentials. A restore fails if its run is pruned concurrently.
 
 use std::time::{Duration, SystemTime};
 
@@ -26,21 +34,40 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) enum Purpose {
     Run,
     Prune,
+    CreateKey,
+    RotateKey,
 }
 
 impl Purpose {
+    /// Returns the purpose of the lease with this key, or `None` for any other object.
+    fn of(key: &str) -> Option<Self> {
+        let name = key.strip_prefix(PREFIX)?.strip_prefix('/')?;
+        let all = [Purpose::Run, Purpose::Prune, Purpose::CreateKey, Purpose::RotateKey];
+        let is_match = |purpose: &Purpose| name.starts_with(&format!("{}-", purpose.name()));
+        // Longer keys belong to a nested backup.
+        if name.contains('/') {
+            None
+        } else {
+            all.into_iter().find(is_match)
+        }
+    }
+
     fn name(self) -> &'static str {
         match self {
             Purpose::Run => "run",
             Purpose::Prune => "prune",
+            Purpose::CreateKey => "create-key",
+            Purpose::RotateKey => "rotate-key",
         }
     }
 
-    fn excluded(self) -> Self {
-        match self {
-            Purpose::Run => Purpose::Prune,
-            Purpose::Prune => Purpose::Run,
-        }
+    /// Returns the operation that takes such a lease.
+    fn operation(self) -> &'static str {
+        if self == Purpose::CreateKey { "run" } else { self.name() }
+    }
+
+    fn excludes(self, other: Self) -> bool {
+        self != other || matches!(self, Purpose::CreateKey | Purpose::RotateKey)
     }
 }
 
@@ -128,7 +155,7 @@ impl<'a> Lease<'a> {
         loop {
             let written = self.write().await?;
             *self.renewed.lock() = written;
-            let Some(other) = self.conflicting_lease().await? else {
+            let Some((purpose, other)) = self.conflicting_lease().await? else {
                 // An outage may have used up most of the lease.
                 if written.elapsed().unwrap_or_default() > EXPIRY - VALIDITY {
                     continue;
@@ -138,12 +165,12 @@ impl<'a> Lease<'a> {
             if !self.waits {
                 return Err(Error::Busy(other));
             }
-            if self.purpose == Purpose::Prune {
+            if self.purpose != Purpose::Run {
                 self.store.delete(&self.key).await?;
             }
             if !std::mem::replace(&mut is_reported, true) {
                 self.store.notify(Event::Waiting {
-                    operation: self.purpose.excluded().name(),
+                    operation: purpose.operation(),
                     lease: other,
                     expiry: EXPIRY,
                 });
@@ -152,24 +179,23 @@ impl<'a> Lease<'a> {
         }
     }
 
-    /// Returns the key of a live lease that excludes this one. Ages are measured against this lease's own timestamp, so
-    /// only the store's clock matters. A prune also deletes the expired leases.
-    async fn conflicting_lease(&self) -> Result<Option<String>, Error> {
+    /// Returns the purpose and key of a live lease that excludes this one. Ages are measured against this lease's own
+    /// timestamp, so only the store's clock matters. A prune also deletes the expired leases.
+    async fn conflicting_lease(&self) -> Result<Option<(Purpose, String)>, Error> {
         let leases = self.store.list(PREFIX).await?;
         let Some(own) = leases.iter().find(|lease| lease.key == self.key) else {
             return Err(Error::InconsistentListing(self.store.location.clone()));
         };
-        let excluded = format!("{PREFIX}/{}-", self.purpose.excluded().name());
-        let own_kind = format!("{PREFIX}/{}-", self.purpose.name());
-        // Longer keys belong to a nested backup.
-        for lease in leases.iter().filter(|lease| lease.key.matches('/').count() == 1) {
+        for lease in leases.iter().filter(|lease| lease.key != self.key) {
+            let Some(purpose) = Purpose::of(&lease.key) else {
+                continue;
+            };
             let age_ms = u64::try_from(own.modified_ms.saturating_sub(lease.modified_ms)).unwrap_or(0);
             let is_expired = Duration::from_millis(age_ms) > EXPIRY;
-            let is_excluded = lease.key.starts_with(&excluded);
-            if is_excluded && !is_expired {
-                return Ok(Some(lease.key.clone()));
+            if self.purpose.excludes(purpose) && !is_expired {
+                return Ok(Some((purpose, lease.key.clone())));
             }
-            if is_expired && self.purpose == Purpose::Prune && (is_excluded || lease.key.starts_with(&own_kind)) {
+            if is_expired && self.purpose == Purpose::Prune {
                 self.store.delete(&lease.key).await?;
             }
         }

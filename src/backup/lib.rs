@@ -1,11 +1,34 @@
-//! Backs up streams to a directory or to S3, and restores them. The format is described in `docs/internals/backup.md`.
+//! Backs up streams to a directory or to S3, and restores them.
+//!
+//! The server exports and restores shards as opaque, versioned pieces. This client-side library stores those pieces, so
+//! nodes need neither credentials for a backup nor its encryption key.
 //!
 //! Every operation works on a [`Store`]: [`Backup`] writes a run, [`verify()`] checks runs, [`Prune`] deletes them, and
-//! [`Restorer`] restores the streams that a [`Source`] has planned. [`Store::on_event`] receives progress and warnings.
+//! [`Restorer`] restores the streams that a [`Source`] has planned.
+//!
+//! A location has this layout:
+//!
+//! ```text
+//! runs/NAME/20260131T020004.512Z.json      the manifest of a run
+//! data/STREAM_ID/SHARD/FIRST-END-DIGEST    a segment: the messages of the sequences FIRST..END
+//! data/STREAM_ID/SHARD/state-DIGEST        deletions, message IDs, source positions and consumers
+//! data/access/users-DIGEST                 users, roles and quotas
+//! leases/PURPOSE-RANDOM                    commands in progress
+//! leases/checkpoint-NAME                   the progress of an incomplete run
+//! ```
+//!
+//! In an encrypted location, the keys of manifests, data objects and checkpoints end in `.sealed`. It also has:
+//!
+//! ```text
+//! encryption-keys/DATA_KEY_ID-USER_KEY_ID.COPY    the wrapped data key
+//! runs/NAME/encrypted-Z.json                      a marker that stops releases without encryption
+//! ```
 
 mod checkpoint;
+mod cipher;
 mod error;
 mod export;
+mod keyring;
 mod lease;
 mod manifest;
 mod object;
@@ -27,7 +50,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use mainstem_client::{ClientError, RetryClass};
 
+pub use cipher::EncryptionKey;
 pub use error::Error;
+pub use keyring::rotate_key;
 pub use mainstem_objects::{Location, SetupError, location};
 pub use manifest::{RunId, backup_name};
 pub use object::Damage;

@@ -1,4 +1,10 @@
-//! Manifests. A run exists only after its manifest is written, and the manifest lists every object that the run needs.
+//! Manifests. A manifest is written after all objects of its run, and the run exists only from then on.
+//!
+//! A manifest is JSON with a format version, the description of the run, and the digest of that description. It lists
+//! every object that the run needs, including the segments of earlier runs, so no manifest depends on another one.
+//!
+//! The digests only detect damage. In an encrypted location, the manifest is sealed, which authenticates the whole run. A
+//! plaintext manifest there is listed as a damaged run, and its content is never used.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -10,11 +16,15 @@ use serde_json::value::RawValue;
 
 use super::Error;
 use super::object::{Damage, ObjectRef, sha256};
-use super::store::Store;
+use super::store::{SEALED_SUFFIX, Store};
 
 pub(super) const PREFIX: &str = "runs";
 /// The newest version of the manifest and object formats. Adding a field that older releases can ignore does not change it.
-pub(super) const FORMAT: u32 = 3;
+pub(super) const FORMAT: u32 = 4;
+/// The version of an encrypted location. A sealed manifest also contains the version that its streams need.
+const ENCRYPTED_FORMAT: u32 = 4;
+/// The run ID of the marker of an encrypted backup. It sorts after every time.
+const MARKER_RUN: &str = "encrypted-Z";
 /// The version of a run that every release can restore.
 pub(super) const FIRST_FORMAT: u32 = 1;
 pub(super) const NAME_LENGTH_MAX: usize = 64;
@@ -170,12 +180,22 @@ impl RunId {
         format!("{PREFIX}/{}", self.name)
     }
 
+    /// Returns the key of the manifest in an unencrypted location.
     pub(super) fn key(&self) -> String {
         format!("{}/{}.json", self.directory(), self.run)
     }
 
+    fn key_in(&self, store: &Store) -> String {
+        self.key() + store.suffix()
+    }
+
     /// Returns `None` unless `key` has exactly the layout of a manifest's key.
     pub(super) fn parse(key: &str) -> Option<RunId> {
+        Self::parse_run_or_marker(key).filter(|id| id.run != MARKER_RUN)
+    }
+
+    fn parse_run_or_marker(key: &str) -> Option<RunId> {
+        let key = key.strip_suffix(SEALED_SUFFIX).unwrap_or(key);
         let (name, file) = key.strip_prefix(PREFIX)?.strip_prefix('/')?.split_once('/')?;
         let run = file.strip_suffix(".json")?;
         (run.ends_with('Z') && !run.contains('/')).then(|| RunId {
@@ -184,12 +204,23 @@ impl RunId {
         })
     }
 
-    /// Lists all runs, by backup name and then from oldest to newest.
-    pub async fn list(store: &Store) -> Result<Vec<RunId>, Error> {
-        let keys = store.keys(PREFIX, None).await?;
+    /// Returns the runs in a listing, in order. Fails if the listing has an encrypted backup that `store` cannot read.
+    fn parse_listing(store: &Store, keys: &[String]) -> Result<Vec<RunId>, Error> {
+        let is_encrypted = |key: &String| {
+            Self::parse_run_or_marker(key).is_some_and(|id| id.run == MARKER_RUN || key.ends_with(SEALED_SUFFIX))
+        };
+        if !store.is_encrypted() && keys.iter().any(is_encrypted) {
+            return Err(Error::KeyRequired(store.location.clone()));
+        }
         let mut runs: Vec<_> = keys.iter().filter_map(|key| Self::parse(key)).collect();
         runs.sort();
+        runs.dedup();
         Ok(runs)
+    }
+
+    /// Lists all runs, by backup name and then from oldest to newest.
+    pub async fn list(store: &Store) -> Result<Vec<RunId>, Error> {
+        Self::parse_listing(store, &store.keys(PREFIX, None).await?)
     }
 
     /// Returns the newest run of a backup. The ID of a `recent` run shortens the listing, and need not exist.
@@ -198,7 +229,7 @@ impl RunId {
         let mut after = recent.map(|run| format!("{directory}/{run}"));
         loop {
             let keys = store.keys(&directory, after.as_deref()).await?;
-            let newest = keys.iter().filter_map(|key| Self::parse(key)).max();
+            let newest = Self::parse_listing(store, &keys)?.pop();
             if newest.is_some() || after.take().is_none() {
                 return Ok(newest);
             }
@@ -214,19 +245,49 @@ impl RunId {
     pub(super) async fn write(&self, store: &Store, manifest: &Manifest) -> Result<(), Error> {
         let specs = manifest.streams.iter().filter_map(|stream| stream.decode_spec().ok());
         let format = specs.map(|spec| format_for(&spec)).max().unwrap_or(FIRST_FORMAT);
-        store.put(&self.key(), encode(manifest, format).into()).await
+        let key = self.key_in(store);
+        store.put(&key, store.seal(&key, encode(manifest, format))).await
     }
 
-    /// Reads and checks the manifest. The outer error is a failure of the store, or an unsupported format.
+    /// Marks a backup as encrypted. A release without encryption takes the marker for the newest run, and rejects its
+    /// format. It therefore neither adds plaintext to this backup nor reports the location as empty.
+    pub(super) async fn write_marker(store: &Store, name: &str) -> Result<(), Error> {
+        let marker = RunId {
+            name: name.to_owned(),
+            run: MARKER_RUN.to_owned(),
+        };
+        let text = format!(r#"{{"format":{ENCRYPTED_FORMAT}}}"#);
+        store.put(&marker.key(), text.into()).await
+    }
+
+    /// Deletes the manifest, and in an encrypted location also a plaintext one with this ID.
+    pub(super) async fn delete(&self, store: &Store) -> Result<(), Error> {
+        if store.is_encrypted() {
+            store.delete(&self.key()).await?;
+        }
+        store.delete(&self.key_in(store)).await
+    }
+
+    /// Reads and checks the manifest. The outer error is a failure of the store, a wrong key or an unsupported format.
     pub(super) async fn inspect(&self, store: &Store) -> Result<Result<Manifest, Damage>, Error> {
         #[derive(Deserialize)]
         struct Version {
             format: u32,
         }
 
-        let key = self.key();
-        let Some(text) = store.get(&key).await? else {
+        let key = self.key_in(store);
+        let Some(stored) = store.get(&key).await? else {
+            if store.is_encrypted() && store.get(&self.key()).await?.is_some() {
+                return Ok(Err(Damage::Unencrypted(self.key())));
+            }
             return Ok(Err(Damage::Missing(key)));
+        };
+        if store.keyring().is_some_and(|keys| keys.needs_another_key(&stored)) {
+            return Err(Error::WrongKey(store.location.clone()));
+        }
+        let text = match store.unseal(&key, stored) {
+            Ok(text) => text,
+            Err(damage) => return Ok(Err(damage)),
         };
         if let Ok(Version { format }) = serde_json::from_slice(&text)
             && !(FIRST_FORMAT..=FORMAT).contains(&format)

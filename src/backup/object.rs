@@ -1,4 +1,8 @@
-//! Data objects: immutable, compressed lists of protobuf messages, named after their SHA-256 digest.
+//! Data objects: immutable, compressed lists of protobuf messages.
+//!
+//! An object is one zstd frame of length-delimited messages: `BackupPiece`, or `AccessBackup` for the users. Its key
+//! contains the SHA-256 digest of that frame, so a key always has the same content. In an encrypted location, the digest
+//! is keyed, and the frame is sealed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,7 +30,7 @@ const COMPRESSION_LEVEL: i32 = 1;
 /// A manifest's reference to an object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ObjectRef {
-    /// Ends with the SHA-256 digest of the stored bytes.
+    /// Contains the digest of the compressed content.
     pub(super) key: String,
     /// Stored size.
     pub(super) bytes: u64,
@@ -44,6 +48,10 @@ pub enum Damage {
     Size { key: String, actual: u64, expected: u64 },
     #[error("{0} does not match its SHA-256 digest")]
     Digest(String),
+    #[error("{0} fails authentication: it was corrupted, replaced or renamed")]
+    Authentication(String),
+    #[error("{0} is not encrypted, so it cannot be authenticated")]
+    Unencrypted(String),
     #[error("{key} cannot be decoded: {cause}")]
     Encoding { key: String, cause: String },
 }
@@ -82,25 +90,32 @@ impl ObjectBuffer {
 
     /// Compresses the content and stores it as `data/{stem}-DIGEST`.
     pub(super) async fn write(self, store: &Store, stem: &str) -> Result<ObjectRef, Error> {
-        let (object, stored) = self.compress(stem).await?;
+        let (object, stored) = self.encode(store, stem).await?;
         store.put(&object.key, stored).await?;
         Ok(object)
     }
 
     /// Returns the object's reference, and the bytes to store.
-    pub(super) async fn compress(self, stem: &str) -> Result<(ObjectRef, Bytes), Error> {
+    pub(super) async fn encode(self, store: &Store, stem: &str) -> Result<(ObjectRef, Bytes), Error> {
         let raw_bytes = self.0.len();
-        let compressed = tokio::task::spawn_blocking(move || {
-            let stored = zstd::bulk::compress(&self.0, COMPRESSION_LEVEL)?;
-            io::Result::Ok((sha256(&stored), stored))
+        let (store, stem) = (store.clone(), stem.to_owned());
+        let encoded = tokio::task::spawn_blocking(move || {
+            let compressed = zstd::bulk::compress(&self.0, COMPRESSION_LEVEL)?;
+            let digest = match store.keyring() {
+                Some(keyring) => keyring.data_key().digest(&stem, &compressed),
+                None => sha256(&compressed),
+            };
+            let key = format!("{PREFIX}/{stem}-{digest}{}", store.suffix());
+            let stored = store.seal(&key, compressed);
+            io::Result::Ok((key, stored))
         });
-        let (digest, stored) = compressed.await.map_err(io::Error::other)??;
+        let (key, stored) = encoded.await.map_err(io::Error::other)??;
         let object = ObjectRef {
-            key: format!("{PREFIX}/{stem}-{digest}"),
+            key,
             bytes: stored.len() as u64,
             raw_bytes,
         };
-        Ok((object, stored.into()))
+        Ok((object, stored))
     }
 }
 
@@ -126,8 +141,8 @@ impl ObjectRef {
         let Some(stored) = store.get(&self.key).await? else {
             return Ok(Err(Damage::Missing(self.key.clone())));
         };
-        let object = self.clone();
-        let decoded = tokio::task::spawn_blocking(move || object.decode(&stored));
+        let (object, store) = (self.clone(), store.clone());
+        let decoded = tokio::task::spawn_blocking(move || object.decode(&store, stored));
         Ok(decoded.await.map_err(io::Error::other)?)
     }
 
@@ -136,12 +151,14 @@ impl ObjectRef {
         Ok(self.inspect(store).await??)
     }
 
-    fn decode<M: Message + Default>(&self, stored: &[u8]) -> Result<Vec<M>, Damage> {
+    fn decode<M: Message + Default>(&self, store: &Store, stored: Bytes) -> Result<Vec<M>, Damage> {
         self.check_size(Some(stored.len() as u64))?;
-        if !self.key.ends_with(&sha256(stored)) {
+        // Authentication binds a sealed object to its key, so its digest needs no check.
+        if !store.is_encrypted() && !self.key.ends_with(&sha256(&stored)) {
             return Err(Damage::Digest(self.key.clone()));
         }
-        let raw = zstd::bulk::decompress(stored, self.raw_bytes.min(RAW_BYTES_MAX));
+        let compressed = store.unseal(&self.key, stored)?;
+        let raw = zstd::bulk::decompress(&compressed, self.raw_bytes.min(RAW_BYTES_MAX));
         let mut raw = Bytes::from(raw.map_err(|e| Damage::encoding(&self.key, e))?);
         let mut messages = Vec::new();
         while !raw.is_empty() {
@@ -176,7 +193,10 @@ impl Inventory {
     /// Lists all data objects and their temporary files. Ignores other files, such as those of a nested backup.
     pub(super) async fn list(store: &Store) -> Result<Self, Error> {
         let entries = store.list(PREFIX).await?.into_iter();
-        let objects = entries.filter(|entry| is_object_key(unfinished_key(&entry.key).unwrap_or(&entry.key)));
+        let objects = entries.filter(|entry| {
+            let key = unfinished_key(&entry.key).unwrap_or(&entry.key);
+            is_object_key(key.strip_suffix(store.suffix()).unwrap_or(key))
+        });
         Ok(Inventory(objects.map(|entry| (entry.key, entry.bytes)).collect()))
     }
 

@@ -1,4 +1,21 @@
 //! Chooses the runs and objects that a restore reads.
+//!
+//! For a point in time, each shard combines the last run before that time with the first run after it. The first matching
+//! row applies:
+//!
+//! | Case | Messages | State |
+//! |---|---|---|
+//! | The later run continues the earlier one without a gap | the earlier run, then the later run up to the time | the earlier run |
+//! | There is no earlier run | the later run up to the time | none |
+//! | The later run has messages from before the time, and the earlier run is empty or the later run has all its messages | the later run up to the time | the earlier run if it has the same lineage, or else none |
+//! | Any other case, such as a purge | the earlier run | the earlier run |
+//!
+//! The later run's state is never used, because it includes deletions and acks from after the time. For the same reason,
+//! the server does not apply the floor of a piece that continues the restored messages. It marks only that piece's
+//! messages below the floor as deleted.
+//!
+//! The restore key consists of the original stream ID, the runs and the point in time. The server resumes a restore only
+//! for the same key, so one stream never mixes the data of different restores.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -23,7 +23,7 @@ pub enum Event {
         bytes: u64,
         bytes_per_second: u64,
     },
-    /// Another `operation`, "run" or "prune", holds the lease with this key. An abandoned lease lasts for `expiry`.
+    /// Another `operation`, such as "run", holds the lease with this key. An abandoned lease lasts for `expiry`.
     Waiting {
         operation: &'static str,
         lease: String,

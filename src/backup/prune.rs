@@ -1,4 +1,6 @@
 //! Deletes runs and unused objects.
+//!
+//! Only keys with exactly the layout of a backup are deleted, and their temporary files, so locations can be nested.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -155,7 +157,8 @@ async fn keep_resumable(store: &Store, runs: &BTreeSet<RunId>, unused: &mut Inve
         };
         let age = now.saturating_sub(Duration::from_millis(entry.modified_ms.try_into().unwrap_or(0)));
         let text = store.get(&entry.key).await?.unwrap_or_default();
-        match PartialRun::decode(&text, runs.iter().rfind(|id| id.name == name)) {
+        let name = name.strip_suffix(store.suffix()).unwrap_or(name);
+        match PartialRun::decode(store, &entry.key, text, runs.iter().rfind(|id| id.name == name)) {
             Some(run) if age < CHECKPOINT_LIFETIME && unfinished_key(name).is_none() => {
                 for segment in run.shards.values().flat_map(|shard| &shard.segments) {
                     unused.0.remove(&segment.object.key);
@@ -171,7 +174,7 @@ async fn keep_resumable(store: &Store, runs: &BTreeSet<RunId>, unused: &mut Inve
 
 async fn delete_manifests(store: &Store, runs: &[RunId]) -> Result<(), Error> {
     for id in runs {
-        store.delete(&id.key()).await?;
+        id.delete(store).await?;
     }
     for directory in runs.iter().map(RunId::directory).collect::<BTreeSet<_>>() {
         store.sync_deletions(&directory)?;

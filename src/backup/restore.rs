@@ -1,4 +1,12 @@
 //! Restores streams according to their plans.
+//!
+//! Before it creates a stream, a restore checks that all needed objects exist with the right sizes. It also sends the
+//! state as a dry run, in which the server authorizes the consumers' deliver subjects. An object is checked before any of
+//! its pieces is sent. A shard accepts message IDs only in sequence order, so the state is sent both before and after the
+//! messages.
+//!
+//! `FinishRestore` compares each shard's tail and message count with the manifest. The count is not compared for a point
+//! in time, or if messages were deleted during an export without a snapshot.
 
 use futures_util::{StreamExt as _, future, stream};
 use mainstem_client::Client;

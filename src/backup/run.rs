@@ -1,4 +1,12 @@
 //! Writes one run of a backup.
+//!
+//! The manifest keeps each shard's continuation, from which the server decides in the next run whether the earlier
+//! messages are still a prefix of the shard. If they are, the new manifest inherits the segments and the shard's lineage.
+//! Otherwise, the shard is copied in full and starts a new lineage.
+//!
+//! The cost of a run does not grow with the number of runs: it looks up only the objects that it needs, and lists the
+//! manifests only from the run that the cluster has recorded. A restore lists all manifests, which takes one request to
+//! S3 per 1,000 runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,6 +23,7 @@ use prost::Message as _;
 use super::Error;
 use super::checkpoint::{Checkpoint, PartialRun};
 use super::export::Exporter;
+use super::keyring::prepare_run;
 use super::lease::{Lease, Purpose};
 use super::manifest::{Manifest, RunId, ShardBackup, StreamBackup, backup_name};
 use super::object::{Inventory, ObjectBuffer, REUSED_STATE_BYTES_MIN};
@@ -121,8 +130,12 @@ impl Backup {
         lease: &Lease<'_>,
         checkpoint: &Checkpoint<'_>,
     ) -> Result<RunSummary, Error> {
+        prepare_run(store).await?;
         let info = client.server_info().await?;
         let streams = self.select_streams(client, store).await?;
+        if store.is_encrypted() {
+            RunId::write_marker(store, &self.name).await?;
+        }
         let newest = RunId::newest(store, &self.name, self.recent_run.as_deref()).await?;
         let previous = previous_run(store, newest.as_ref()).await?;
         if let Some(other) = previous.as_ref().filter(|run| run.cluster_id != info.cluster_id) {

@@ -1,4 +1,6 @@
 //! Writes segments, and merges small ones so that their number does not grow with the number of runs.
+//!
+//! A merge keeps the pieces unchanged. A restore stores consecutive small pieces in one log entry.
 
 use mainstem_client::proto::{BackupPiece, BackupRange};
 

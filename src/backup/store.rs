@@ -7,56 +7,118 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mainstem_objects::{Entry, Location, OUTAGE_TIMEOUT, Retries, StoreError, directory};
 
-use super::{CONCURRENT_REQUESTS_MAX, Error, Event};
+use super::keyring::{Keyring, check_empty};
+use super::{CONCURRENT_REQUESTS_MAX, Damage, EncryptionKey, Error, Event};
 
+/// Ends the keys of encrypted objects. Releases without encryption do not recognise such a key as a run or a data object,
+/// so they never prune it.
+pub(super) const SEALED_SUFFIX: &str = ".sealed";
 /// The number of entries in an S3 listing that cost about as much as looking up one object.
 const ENTRIES_PER_LOOKUP: usize = 32;
+
+type Listener = Arc<dyn Fn(Event) + Send + Sync>;
 
 /// An open backup location. Writes are atomic, and durable when they return.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Store {
-    listener: Arc<dyn Fn(Event) + Send + Sync>,
+    listener: Listener,
     objects: mainstem_objects::Store,
+    /// Set if the location is encrypted.
+    keyring: Option<Arc<Keyring>>,
     pub location: Location,
 }
 
 impl Store {
-    /// Opens a location for a run, and creates it if it is a directory that does not exist.
-    pub fn create(location: &Location) -> Result<Self, Error> {
+    /// Opens a location for a run, and creates it if it is a directory that does not exist. With a `key`, an empty
+    /// location becomes encrypted. Fails with [`Error::Stopped`] if `stop` completes.
+    pub async fn create(
+        location: &Location,
+        key: Option<&EncryptionKey>,
+        listener: impl Fn(Event) + Send + Sync + 'static,
+        stop: impl Future<Output = ()>,
+    ) -> Result<Self, Error> {
         if let Location::Directory(path) = location {
             directory::create(path).map_err(|e| Error::Create(location.clone(), e))?;
         }
-        Self::new(location, Retries::Always)
+        let mut store = Self::new(location, Retries::Always, Arc::new(listener))?;
+        let mut stop = std::pin::pin!(stop);
+        let mut keyring = tokio::select! {
+            loaded = Keyring::load(&store, key) => loaded?,
+            () = &mut stop => return Err(Error::Stopped),
+        };
+        if keyring.is_none()
+            && let Some(key) = key
+        {
+            keyring = Some(Keyring::create(&store, key, stop).await?);
+        }
+        store.keyring = keyring.map(Arc::new);
+        Ok(store)
     }
 
-    /// Opens an existing location. Unlike with [`create`](Self::create), an outage fails the first request.
-    pub fn open(location: &Location) -> Result<Self, Error> {
-        Self::new(location, Retries::AfterSuccess)
+    /// Opens an existing location. `key` must be given if and only if it is encrypted. `listener` receives the events
+    /// of the operations on this store. Unlike with [`create`](Self::create), an outage fails the first request.
+    pub async fn open(
+        location: &Location,
+        key: Option<&EncryptionKey>,
+        listener: impl Fn(Event) + Send + Sync + 'static,
+    ) -> Result<Self, Error> {
+        let mut store = Self::new(location, Retries::AfterSuccess, Arc::new(listener))?;
+        let keyring = Keyring::load(&store, key).await?;
+        if keyring.is_none() && key.is_some() {
+            check_empty(&store).await?;
+            return Err(Error::NoRuns(location.clone()));
+        }
+        store.keyring = keyring.map(Arc::new);
+        Ok(store)
     }
 
-    fn new(location: &Location, retries: Retries) -> Result<Self, Error> {
+    fn new(location: &Location, retries: Retries, listener: Listener) -> Result<Self, Error> {
         if matches!(location, Location::Directory(path) if !path.is_dir()) {
             return Err(Error::NoDirectory(location.clone()));
         }
+        let (notify, shown) = (listener.clone(), location.clone());
+        let objects = mainstem_objects::Store::open(location, retries)?;
+        let objects = objects.on_outage(Arc::new(move |action, key, error| {
+            let seconds = OUTAGE_TIMEOUT.as_secs();
+            let warning = format!("cannot {action} {key} in {shown}: {error}; retrying for up to {seconds} s");
+            notify(Event::Warning(warning));
+        }));
         Ok(Store {
-            listener: Arc::new(drop),
-            objects: mainstem_objects::Store::open(location, retries)?,
+            listener,
+            objects,
+            keyring: None,
             location: location.clone(),
         })
     }
 
-    /// Sets the function that receives the events of the operations on this store.
-    pub fn on_event(mut self, listener: impl Fn(Event) + Send + Sync + 'static) -> Self {
-        self.listener = Arc::new(listener);
-        let listener = self.listener.clone();
-        let location = self.location.clone();
-        self.objects = self.objects.on_outage(Arc::new(move |action, key, error| {
-            let seconds = OUTAGE_TIMEOUT.as_secs();
-            let warning = format!("cannot {action} {key} in {location}: {error}; retrying for up to {seconds} s");
-            listener(Event::Warning(warning));
-        }));
-        self
+    pub(super) fn keyring(&self) -> Option<&Keyring> {
+        self.keyring.as_deref()
+    }
+
+    pub(super) fn is_encrypted(&self) -> bool {
+        self.keyring.is_some()
+    }
+
+    /// Returns the suffix of the keys of data objects, manifests and checkpoints.
+    pub(super) fn suffix(&self) -> &'static str {
+        if self.is_encrypted() { SEALED_SUFFIX } else { "" }
+    }
+
+    /// Returns the bytes to store under `key`. They are encrypted if the location is.
+    pub(super) fn seal(&self, key: &str, content: Vec<u8>) -> Bytes {
+        match self.keyring() {
+            Some(keyring) => keyring.data_key().seal(key, &content).into(),
+            None => content.into(),
+        }
+    }
+
+    /// Reverses [`seal`](Self::seal). In an encrypted location, plaintext is damage.
+    pub(super) fn unseal(&self, key: &str, stored: Bytes) -> Result<Bytes, Damage> {
+        match self.keyring() {
+            Some(keyring) => keyring.open(key, &stored).map(Bytes::from),
+            None => Ok(stored),
+        }
     }
 
     pub(super) fn notify(&self, event: Event) {

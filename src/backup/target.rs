@@ -1,4 +1,7 @@
 //! Creates and finishes a restored stream, whether its messages come from a backup or from the tier.
+//!
+//! The settings that could delete or add messages are disabled first. They are enabled again if they are harmless for the
+//! messages that were actually stored.
 
 use mainstem_client::proto::{BeginRestoreRequest, BeginRestoreResponse, RestoredShard, Stream, StreamSpec};
 use mainstem_client::{Client, ClientError};

@@ -1,4 +1,8 @@
 //! Sends the objects of one shard to the cluster during a restore.
+//!
+//! Requests go to the shard's leader, which each response names. A pipelined request names the sequence at which the
+//! previous request ends. A failed request is repeated after all earlier requests have succeeded. State pieces, the request
+//! that reaches a point in time, and restores with a rate limit are not pipelined.
 
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesOrdered;

@@ -62,6 +62,9 @@ impl Verifier<'_> {
 
         let problem = |object: &ObjectRef| self.checked.get(&object.key).cloned().flatten();
         let mut problems: Vec<_> = manifest.access.iter().filter_map(problem).collect();
+        if let Some(keyring) = self.store.keyring() {
+            problems.extend(keyring.damage.iter().map(ToString::to_string));
+        }
         for stream in &manifest.streams {
             let name = super::qualified(&stream.namespace, &stream.name);
             let mut found: Vec<_> = stream.objects().filter_map(problem).collect();

@@ -41,6 +41,18 @@ impl From<Error> for Failure {
             Error::Setup(SetupError::InsecureEndpoint) => failure(Exit::Usage)
                 .hint("use an https:// endpoint, or set AWS_ALLOW_HTTP=true if you trust the network"),
             Error::InvalidName | Error::Setup(_) => failure(Exit::Usage),
+            Error::InvalidEncryptionKey | Error::SameKey => failure(Exit::Usage),
+            Error::KeyRequired(_) => failure(Exit::Usage).hint("pass the key with --encryption-key-file FILE"),
+            Error::WrongKey(_) => failure(Exit::Usage)
+                .hint("check --encryption-key-file. After `mainstem backup rotate-key`, only the new key works"),
+            Error::NotEncrypted(_) => failure(Exit::Usage).hint(
+                "to encrypt backups, use a new location. To use this one, omit --encryption-key-file, but do not trust its \
+                 content if it was encrypted before",
+            ),
+            Error::DataKeyLost(_) => failure(Exit::Failed)
+                .hint("copy encryption-keys/ from an intact copy of this location, or back up to a new location"),
+            Error::NoRuns(_) => failure(Exit::NotFound)
+                .hint("check the location. An interrupted run has no manifest and cannot be restored"),
             Error::NoDirectory(_) => failure(Exit::NotFound),
             Error::NoMatch(_) | Error::NoStreams(_) => {
                 failure(Exit::NotFound).hint("`mainstem stream ls` lists the streams")

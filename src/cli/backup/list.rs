@@ -1,5 +1,7 @@
 //! `mainstem backup ls`.
 
+use std::path::PathBuf;
+
 use clap::Args;
 use mainstem_backup::{Error, Location, RunSummary, backup_name, location, qualified};
 use serde::Serialize;
@@ -22,6 +24,9 @@ pub(super) struct ListArgs {
     /// List only this run
     #[arg(long, value_name = "ID", requires = "from")]
     run: Option<String>,
+    /// File with the key of an encrypted location
+    #[arg(long, value_name = "FILE", requires = "from")]
+    encryption_key_file: Option<PathBuf>,
     /// Show the streams of each run
     #[arg(long, requires = "from")]
     streams: bool,
@@ -61,8 +66,13 @@ impl ListArgs {
         let Some(from) = self.from else {
             return list_records(&connect.client(globals)?, self.format.format).await;
         };
-        let (name, run) = (self.name, self.run);
-        let (store, ids) = Selection { from, name, run }.open().await?;
+        let selection = Selection {
+            from,
+            name: self.name,
+            run: self.run,
+            encryption_key_file: self.encryption_key_file,
+        };
+        let (store, ids) = selection.open().await?;
         let (mut runs, mut first_damage) = (Vec::new(), None);
         for id in &ids {
             match RunSummary::read(&store, id).await {

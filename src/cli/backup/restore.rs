@@ -58,7 +58,9 @@ pub(super) struct RestoreArgs {
     #[arg(long)]
     no_tier: bool,
     /// Keep the maximum age, TTLs, schedules and sources. By default they are disabled if they could delete or add
-    /// messages as soon as the restore finishes. A bucket always keeps its maximum age and TTLs
+    /// messages as soon as the restore finishes. A bucket always keeps its maximum age and TTLs. A stream without
+    /// sources keeps its settings if it is empty, or if it allows neither TTLs nor schedules and its oldest message has an
+    /// hour, or half of the maximum age, left
     #[arg(long)]
     keep_settings: bool,
     /// Send at most this many bytes per second to the cluster, such as 20MiB

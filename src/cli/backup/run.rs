@@ -1,6 +1,7 @@
 //! `mainstem backup run`.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -8,6 +9,7 @@ use mainstem_backup::{
     Backup, ClusterRuns, Error, Location, Prune, RunId, Store, backup_name, location, other_namespaces,
 };
 
+use super::encryption::read_key;
 use super::list::stream_table;
 use super::{print_event, rate, until_signal};
 use crate::access::is_admin;
@@ -31,6 +33,10 @@ pub(super) struct RunArgs {
     /// Directory or s3://BUCKET/PREFIX to write to
     #[arg(long, value_name = "LOCATION", value_parser = location)]
     to: Location,
+    /// Encrypt the backup with the key in this file: 32 random bytes in base64. The location must be empty or already use
+    /// this key. Each run reads the file again
+    #[arg(long, value_name = "FILE")]
+    encryption_key_file: Option<PathBuf>,
     /// Back up only the streams and buckets with this name, or with a prefix such as `orders*`, in the current namespace; repeatable [default: all, in every namespace]
     #[arg(long, value_name = "PATTERN", value_parser = NamePattern::parse)]
     stream: Vec<NamePattern>,
@@ -188,6 +194,7 @@ impl RunArgs {
         globals: &Globals,
         signals: &mut Signals,
     ) -> Result<Store, Failure> {
+        let key = self.encryption_key_file.as_deref().map(read_key).transpose()?;
         let recorded = match client.backups().await {
             Ok(response) => response.backups,
             Err(e) if e.is_access_denied() && self.every.is_some() => Vec::new(),
@@ -215,7 +222,10 @@ impl RunArgs {
         backup.full = self.full;
         backup.rate = self.rate;
 
-        let store = Store::create(&self.to)?.on_event(print_event);
+        let store = until_signal(signals, async |stop| {
+            Store::create(&self.to, key.as_ref(), print_event, stop).await
+        });
+        let store = store.await?;
         let mut is_full = false;
         let copied = until_signal(signals, async |stop| {
             let copied = backup.run(client, &store, stop).await;

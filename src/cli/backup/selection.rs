@@ -1,10 +1,12 @@
 //! Selects runs in a backup location.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 use clap::Args;
-use mainstem_backup::{Location, RunId, Store, backup_name, location};
+use mainstem_backup::{Error, Location, RunId, Store, backup_name, location};
 
+use super::encryption::read_key;
 use crate::failure::{Exit, Failure};
 use crate::output::shell_word;
 
@@ -20,6 +22,9 @@ pub(super) struct Selection {
     /// Select only this run; `mainstem backup ls` lists the IDs
     #[arg(long, value_name = "ID")]
     pub(super) run: Option<String>,
+    /// File with the key of an encrypted location
+    #[arg(long, value_name = "FILE")]
+    pub(super) encryption_key_file: Option<PathBuf>,
 }
 
 impl Selection {
@@ -29,12 +34,11 @@ impl Selection {
 
     /// Opens the location and lists the selected runs. Fails if there are none.
     pub(super) async fn open(&self) -> Result<(Store, Vec<RunId>), Failure> {
-        let store = Store::open(&self.from)?.on_event(super::print_event);
+        let key = self.encryption_key_file.as_deref().map(read_key).transpose()?;
+        let store = Store::open(&self.from, key.as_ref(), super::print_event).await?;
         let mut runs = RunId::list(&store).await?;
         if runs.is_empty() {
-            let message = format!("{} holds no complete backup run", self.from);
-            return Err(Failure::new(Exit::NotFound, message)
-                .hint("check the location. An interrupted run has no manifest and cannot be restored"));
+            return Err(Error::NoRuns(self.from.clone()).into());
         }
         runs.retain(|id| self.matches(id));
         if runs.is_empty() {
@@ -58,6 +62,10 @@ impl Selection {
 
     pub(super) fn listing_hint(&self) -> String {
         let from = shell_word(&self.from.to_string());
-        format!("`mainstem backup ls --from {from}` lists the runs, and with --streams also their streams")
+        let key = match &self.encryption_key_file {
+            Some(path) => format!(" --encryption-key-file {}", shell_word(&path.to_string_lossy())),
+            None => String::new(),
+        };
+        format!("`mainstem backup ls --from {from}{key}` lists the runs, and with --streams also their streams")
     }
 }

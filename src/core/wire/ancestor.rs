@@ -1,5 +1,9 @@
 //! Records which shard a restored shard was exported from, so that the streams that copy it can resume.
 //!
+//! Source positions are keyed by the source's stream ID. A shard that is restored under its original name therefore records
+//! the exported stream's ID, last writer epoch and tail. A stream that has no position in the restored shard starts at its
+//! position in the ancestor, capped at that tail.
+//!
 //! The record is stored among the restored shard's own source positions. It is therefore replicated and mirrored, and
 //! reaches every reader of the shard, without changing the settings that applications declare.
 

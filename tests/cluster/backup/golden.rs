@@ -1,6 +1,7 @@
 //! The data directories and backups of cluster versions 3 to 6 stay readable.
 //! `tests/support/golden/write-release.sh` wrote each directory and its backup. Later archives have more streams.
 
+use std::path::Path;
 use std::process::Command;
 use std::time::UNIX_EPOCH;
 
@@ -16,13 +17,17 @@ const SINCE_VERSION_4: [&str; 4] = [
     "release-e73d651a.tar.gz",
 ];
 
+fn extract(archive: &str, home: &Path) {
+    let archive = format!("{}/tests/support/golden/{archive}", env!("CARGO_MANIFEST_DIR"));
+    println!("unpacking {archive}");
+    let status = Command::new("tar").args(["-xzf", &archive]).current_dir(home).status();
+    assert!(status.expect("tar is installed").success());
+}
+
 /// Returns a shell in the unpacked archive. It has no server yet.
 fn unpack(archive: &str) -> Shell {
     let home = tempfile::Builder::new().prefix("mainstem-test-").tempdir().unwrap();
-    let archive = format!("{}/tests/support/golden/{archive}", env!("CARGO_MANIFEST_DIR"));
-    println!("unpacking {archive}");
-    let status = Command::new("tar").args(["-xzf", &archive]).current_dir(&home).status();
-    assert!(status.expect("tar is installed").success());
+    extract(archive, home.path());
     Shell {
         servers: String::new(),
         home,
@@ -66,12 +71,12 @@ async fn open(shell: &mut Shell, options: Options) -> Node {
 }
 
 /// Like [`open`], but restores the archive's backup to a new node.
-async fn restore(shell: &mut Shell, options: Options) -> Node {
+async fn restore(shell: &mut Shell, options: Options, source: &str) -> Node {
     let node = Node::start(options).await;
     wait_for_backup_support(&node).await;
     shell.servers = node.client_addr();
-    shell.ok("backup verify --from vault --all");
-    shell.ok("backup restore --all-namespaces --users --from vault");
+    shell.ok(&format!("backup verify {source} --all"));
+    shell.ok(&format!("backup restore --all-namespaces --users {source}"));
     shell.ok("access close --yes --key-file root.key");
     assert_content(shell);
     node
@@ -115,7 +120,7 @@ async fn released_data_directory_is_readable_and_writable() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn released_backup_is_restored() {
-    restore(&mut unpack(VERSION_3), Options::plain()).await;
+    restore(&mut unpack(VERSION_3), Options::plain(), "--from vault").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -140,9 +145,18 @@ async fn data_directory_since_version_4_is_readable_and_writable() {
 async fn backup_since_version_4_is_restored() {
     for mut shell in SINCE_VERSION_4.into_iter().map(unpack) {
         let options = soon_after(&shell);
-        let _node = restore(&mut shell, options).await;
+        let _node = restore(&mut shell, options, "--from vault").await;
         assert_version_4_content(&shell).await;
     }
+}
+
+/// `tests/support/golden/write_encrypted_backup.py` converted the release's backup.
+#[tokio::test(flavor = "multi_thread")]
+async fn encrypted_backup_is_restored() {
+    let mut shell = unpack("release-e73d651a.tar.gz");
+    extract("backup-format-4.tar.gz", shell.home.path());
+    let options = soon_after(&shell);
+    restore(&mut shell, options, "--from sealed --encryption-key-file backup.key").await;
 }
 
 /// `tests/support/golden/write-regions.sh` wrote the archive.

@@ -1,5 +1,6 @@
 //! `mainstem backup` with a directory. The tests with an S3 server are in `tests/external/backup`.
 
+mod encryption;
 mod failures;
 mod golden;
 mod many_runs;
@@ -7,6 +8,7 @@ mod message_ids;
 mod point_in_time;
 mod reporting;
 mod round_trip;
+mod upgrade;
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};

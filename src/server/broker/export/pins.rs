@@ -1,4 +1,8 @@
 //! The snapshots that are pinned on this node, and the limits on their number, idle time and disk space.
+//!
+//! Retention continues during an export, but the node reclaims no space. Snapshots may use up half of the free space above
+//! `storage.min_free`, or a quarter of the free space if there was less. Beyond that, and if messages have been deleted,
+//! the node releases all snapshots and briefly takes no new one.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,7 +1,18 @@
-//! Exports a shard from a pinned snapshot, one piece per call. The caller holds the cursor.
+//! Exports a shard from a pinned snapshot. Each call returns one piece of at most 2 MiB, or one batch.
+//!
+//! The first call runs a read barrier and pins a snapshot on one replica, so the export is the shard's state after one log
+//! entry. The caller holds the cursor, which names the snapshot and its node. The last call releases the snapshot.
 //!
 //! The phases are: the consumers, the deletions in the messages of earlier runs, the IDs of trimmed messages, the first
-//! retained sequence and other state, and the messages.
+//! retained sequence and other state, and the messages. Batches keep their stored form, and come with their deletions and
+//! the IDs of their deleted messages. A restore derives all other message IDs from the batches.
+//!
+//! A call whose snapshot is gone fails with `BAD_CURSOR`. A cursor is also a valid continuation, so the caller can keep its
+//! messages and start an incremental export from a new snapshot.
+//!
+//! A continuation names the stream, the shard, the end of the run and the append time of its last batch. The next run is
+//! incremental only if the shard still has that batch, or if retention has removed everything before that end. The first
+//! run after a recovery or a forced promotion is full, because those can bring back deleted messages.
 
 use std::sync::Arc;
 

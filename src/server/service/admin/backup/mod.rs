@@ -1,5 +1,5 @@
 //! Backup and restore: exports shards as opaque pieces, stores such pieces in a new stream, and records successful
-//! runs. See `docs/internals/backup.md`.
+//! runs. The client-side library in `src/backup` stores the pieces.
 
 mod consumers;
 pub(crate) mod export;

@@ -1,7 +1,8 @@
 //! The encoding of pieces, and their validation and conversion to log entries.
 //!
 //! A piece is untrusted input. A shard stops at an entry that it cannot apply, so everything that the state machine
-//! assumes about a mirrored batch is checked here.
+//! assumes about a mirrored batch is checked here. Whether a record's subject belongs to the stream or to the shard is not
+//! checked.
 
 use bytes::Bytes;
 use prost::Message;

@@ -1,4 +1,18 @@
 //! Restores a stream from exported pieces.
+//!
+//! A stream that is being restored has the role of a quarantined copy, and the flag `restoring`. Its shards accept only
+//! mirrored data, so they apply no retention limits, TTLs or schedules. Requests for its messages or consumers fail with
+//! `STREAM_RESTORING`, and other clusters cannot discover it.
+//!
+//! The low 64 bits of the stream's ID are a hash of the restore key. A repeated `BeginRestore` recognises its stream by
+//! them, even after the restore has finished, without another record in the catalog.
+//!
+//! `RestoreShard` converts pieces to the log entries that mirrors use, and forwards up to 4 MiB of them at a time to the
+//! shard's leader. The shard skips batches that it already has and rejects gaps, so every call can be retried. A pipelined
+//! call is validated immediately, and proposed as soon as the previous call's entries are proposed.
+//!
+//! The shards were copied at different moments, so `FinishRestore` applies the first shard's consumer creations, resets and
+//! removals to the other shards. It then clears the role in one catalog entry.
 
 use std::sync::Arc;
 use std::time::Duration;
