@@ -7,6 +7,7 @@ Every command gets static credentials and the loopback endpoint, so none contact
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import http.client
 import http.server
@@ -163,6 +164,25 @@ def test_backup_verify_prune_and_restore(site: Site) -> None:
     assert "is missing" in site.cli(f"backup verify {source}", code=1)
     assert "is missing" in site.cli(f"backup restore orders {source} --as partial", code=1)
     site.cli("stream info partial", code=3)
+
+
+def test_backup_with_an_encryption_key(site: Site, tmp_path: Path) -> None:
+    site.s3("PUT", "sealed")
+    for name in ("old", "new"):
+        (tmp_path / name).write_bytes(base64.b64encode(os.urandom(32)))
+    old, new = (f"s3://sealed/prod --encryption-key-file {tmp_path / name}" for name in ("old", "new"))
+    site.cli("stream create cards")
+    for payload in ("first", "second"):
+        site.cli(f"pub cards {payload}")
+        site.cli(f"backup run cards --stream cards --to {old}")
+    site.cli(f"backup rotate-key --from {old} --new-encryption-key-file {tmp_path / 'new'}")
+    assert "another key" in site.cli(f"backup verify --from {old}", code=2)
+    assert "is encrypted" in site.cli("backup run other --stream cards --to s3://sealed/prod", code=2)
+    assert len(site.json(f"backup prune --from {new} --keep-last 1 --yes")["runs"]) == 1
+    site.cli(f"backup restore cards --from {new} --as cards-copy")
+    assert site.cli("sub cards-copy --raw") == "first\nsecond\n"
+    unsealed = [key for key in site.keys("sealed") if not re.search(r"\.sealed$|/encryption-keys/", key)]
+    assert unsealed == ["prod/runs/cards/encrypted-Z.json"]
 
 
 def test_wrong_settings_give_clear_errors(site: Site) -> None:
@@ -328,6 +348,33 @@ def test_tier_downloads_and_deletes_only_what_it_must(site: Site, tmp_path: Path
         site.s3("PUT", f"reads/{folder}notes")
         node.cli("stream rm s --now --yes")
         wait_until(lambda: [key for key in site.keys("reads") if key.startswith(folder)] == [f"{folder}notes"])
+
+
+@pytest.mark.skipif(bool(WEED), reason="the server has no key management")
+@pytest.mark.parametrize(
+    ("kind", "variable", "header", "methods"),
+    [
+        ("aws:kms", "AWS_SSE_KMS_KEY_ID", "aws-kms-key-id", {"PUT"}),
+        ("sse-c", "AWS_SSE_CUSTOMER_KEY_BASE64", "customer-key", {"PUT", "GET", "HEAD"}),
+    ],
+)
+def test_tier_requests_server_side_encryption(
+    site: Site, tmp_path: Path, kind: str, variable: str, header: str, methods: set[str]
+) -> None:
+    key = base64.b64encode(bytes(32)).decode()
+    requests: list[tuple[str, str, str | None]] = []
+
+    def record(request: http.server.BaseHTTPRequestHandler) -> None:
+        if request.command in methods and "list-type" not in request.path:
+            sent = request.headers.get(f"x-amz-server-side-encryption-{header}")
+            requests.append((request.command, request.path, sent))
+
+    encrypted = Site(tmp_path, "", site.endpoint.removeprefix("http://"))
+    encrypted.env |= {"AWS_SERVER_SIDE_ENCRYPTION": kind, variable: key}
+    with proxy(site, record) as endpoint, tiered(encrypted, tmp_path, header, endpoint) as node:
+        assert node.cli("sub s --count 1 --raw") == random_lines(300)[:10_001]
+    assert {method for method, path, _ in requests if "/0000" in path} >= methods - {"HEAD"}
+    assert [request for request in requests if request[2] != key] == []
 
 
 def test_hung_tier_causes_no_dead_letters(site: Site, tmp_path: Path) -> None:
