@@ -6,6 +6,26 @@
 //! `make test` runs a few seeds and `make torture` runs many. Rerun one seed with
 //! `SEED=n cargo test --workspace --test simulation`. `LOUD=1` prints the trace as it is produced, and `DIGESTS=1`
 //! prints a digest of each trace for comparison between runs.
+//!
+//! | Part | In the simulation |
+//! |---|---|
+//! | Clocks, randomness, `epoll_wait`, fsync | The test binary overrides these libc functions for the simulation thread. |
+//! | Network | In-memory byte streams with latency, retransmission, partitions and resets replace TCP. |
+//! | Disk | The real store writes real files, in `/dev/shm` if it exists. |
+//! | Scheduling | Each node has a Tokio runtime that runs until it is idle. Time then jumps to the next event. |
+//!
+//! Each seed runs in a fresh process, so that no random state or global counter carries over. The server needs only
+//! three hooks: `StoreOptions::threads` opens a store without background threads, `PeerConfig::dial` replaces TCP
+//! connections, and `base::blocking` runs blocking work in place or with the simulated time stopped.
+//!
+//! # Rejected alternatives
+//!
+//! - A storage trait with an in-memory implementation would have to imitate iterators, column families, snapshots,
+//!   range deletions and file ingestion. Crash recovery, the most important code to test, would not run.
+//! - A custom `AsyncRuntime` for openraft with Tokio's paused clock would not control `rand`, hash seeds, `std::time`
+//!   or `select!`, so every use would need a hook.
+//! - Simulating at openraft's network traits would skip the transport: ordering within a session, resending after a
+//!   reconnect, and timeouts.
 #![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm)]
 
 mod cluster;

@@ -1,4 +1,6 @@
 //! Helpers for running blocking work from async code.
+//!
+//! Server code must use `run_blocking` instead of Tokio's `spawn_blocking`, or the simulation cannot run it.
 
 use std::any::Any;
 use std::cell::Cell;

@@ -13,7 +13,8 @@
 //!
 //! This file holds the methods that read the time. The `calibration` module holds those that maintain it.
 //!
-//! See `docs/internals/time.md`.
+//! When the clock is in doubt, nothing expires. `docs/internals/design.md` explains why the checks are here and not in
+//! the state machine.
 
 mod calibration;
 #[cfg(test)]

@@ -2,6 +2,9 @@
 //!
 //! The log entry that ends a message's deliveries also queues its advisory. The shard's leader removes the advisory once
 //! a stream has stored it. The queue outlives the message, its dead letter and its consumer.
+//!
+//! Dead letters cannot serve as this queue, because a NATS `+TERM` leaves none. Backups and mirrors do not include the
+//! queue.
 
 use std::collections::VecDeque;
 

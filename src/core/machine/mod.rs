@@ -5,6 +5,9 @@
 //!
 //! A machine must not be used after it has failed to apply a log entry, because its in-memory state may be ahead of the
 //! stored state. The Raft group stops, and the machine is reloaded from storage.
+//!
+//! Stored codes, encodings and digest inputs never change, because replicas of different releases compare digests.
+//! Batches that a machine generates are not compressed, because the output of a compressor can differ between releases.
 
 pub mod advisories;
 pub mod consumer;
@@ -34,7 +37,7 @@ use port::ViewError;
 /// entries.
 ///
 /// Each log entry records its feature level and is always applied by that level's rules, which never change after a
-/// release. See `docs/internals/state-machines.md`.
+/// release. See `docs/internals/design.md`.
 pub const FEATURE_LEVEL: u32 = Feature::NEWEST_VERSION;
 
 /// The newest cluster version that this binary supports.

@@ -1,7 +1,20 @@
-//! The rule by which a stream's shards agree on its consumers. See `docs/internals/consumers.md`.
+//! The rule by which a stream's shards agree on its consumers.
 //!
 //! The first shard numbers each change, and the other shards move from one numbered set to another in one log entry. Every
 //! shard therefore has a set that the stream really had. A recovered first shard takes the [`newest`] one as a whole.
+//!
+//! A set's *version* consists of the writer epoch, the revision of the first shard's settings when it began to count,
+//! and the number of changes since then. The first shard begins a new count with each change of role or epoch, so a
+//! version outranks every set that the shard has lost or discarded. A mirror has two versions: that of its local
+//! consumers, and that of its origin's.
+//!
+//! `InstallConsumers` names the version that it replaces, so a delayed command changes nothing. After a gap, the node
+//! compares the fingerprints of both shards' consumers, and sends the difference. A large difference needs several
+//! entries, and the shard's set does not count until the last one.
+//!
+//! After a forced promotion, the first shard's set wins instead of the newest one. Otherwise consumers would wait for
+//! every shard, and lose the starts that only the first shard stores. Edits would still need undoing, because a
+//! recovery can choose a replica that has missed the promotion.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,20 @@
-//! The formats of tiered storage. See `docs/internals/tiering.md`.
+//! The formats of tiered storage.
 //!
 //! A *segment* is an object that consists of *frames*, each with consecutive batches. A replica stores one *outline* in
 //! place of a frame's batches. The outline is a [`StoredBatch`] that does not parse as a batch.
+//!
+//! | Term | Contents |
+//! |---|---|
+//! | Segment | About 8 MiB of batches. |
+//! | Frame | One zstd frame with consecutive batches, or with one large batch. |
+//! | Outline | The bytes `MO`, the frame's position and checksum, and the compressed skeletons of its batches. |
+//! | Skeleton | A batch with the original sizes, subjects, keys and interpreted headers. Its other bytes are zeros. |
+//!
+//! A segment is named `tier/CLUSTER_ID/SHARD_ID/FIRST-END-HASH`, followed by `-GENERATION` unless that is 0.
+//!
+//! Names use the shard's ID, because mirrors share their stream's ID. The padded records of a skeleton have invalid
+//! checksums. Code that overlooks an outline or a skeleton therefore causes an error, instead of a gap or a wrong
+//! payload.
 
 pub mod description;
 mod segment;

@@ -1,4 +1,13 @@
 //! Imports all topics together, so that they share each pass over the groups and the wait for changes.
+//!
+//! 1. Read the members and the offsets of all groups.
+//! 2. Copy the records.
+//! 3. Wait briefly, and read the groups again.
+//! 4. For each topic whose groups, settings and offsets have not changed, store the groups and finish the restore.
+//! 5. Read the groups a third time, and check that the streams have reached their offsets.
+//!
+//! No import can change a finished stream, so the last step also detects older offsets that an overlapping run has
+//! stored. A repeated run ends with the same step.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -1,4 +1,8 @@
 //! Imports one topic through the calls that restore a backup.
+//!
+//! The end of a shard is the only state that a repeated run needs. The stream's ID contains a digest of the topic's ID
+//! and settings, so a run cannot continue the copy of another topic. The term of each stored batch holds its leader
+//! epoch, with which a run detects that the source has truncated its log.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

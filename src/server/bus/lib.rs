@@ -1,7 +1,14 @@
 //! At-most-once delivery of messages that are not stored, within a node, a cluster and between clusters.
 //!
-//! A message goes to the local subscribers, and once over each link whose other end has a matching subscription. See
-//! `docs/internals/nats.md`.
+//! A message goes to the local subscribers, and once over each link whose other end has a matching subscription.
+//!
+//! - A *route* connects two nodes. It has its own connection, so that core traffic never queues ahead of Raft's.
+//!   Subscriptions travel in order with messages, so a reply subject is known before its request arrives.
+//! - Between clusters, each node sends to one remote node, which announces the subscriptions of its whole cluster and
+//!   forwards messages within that cluster.
+//! - The publisher's node picks the node for each queue group, weighted by its members.
+//!
+//! gRPC publishes bypass the bus, because each message would have to be matched against the subscriptions.
 
 mod envelope;
 mod frame;

@@ -3,6 +3,8 @@
 //!
 //! Every node polls every other node. The round-trip time bounds the error of a reading, and is much smaller than any
 //! harmful clock skew.
+//!
+//! Each round costs one request per ordered pair of nodes, which would not suit clusters of hundreds of nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -7,6 +7,11 @@
 //!
 //! A catalog below that version may also be a stale copy, or a new replica that is replaying the log. Only a leader
 //! that has applied its whole log therefore proposes the command.
+//!
+//! The leader also waits until no responding node runs an older binary, and a majority of the voters runs the new one.
+//! Otherwise a cluster that still serves would lose nodes, or the catalog would lose its quorum. `Migrate` is a command
+//! of its own, because an older binary would apply `SetClusterVersion` differently, and that command would wait for
+//! every lost node.
 
 use std::time::Duration;
 

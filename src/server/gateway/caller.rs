@@ -4,6 +4,11 @@
 //! for the cluster's own requests, or `user NAME MODE` for a forwarded request.
 //!
 //! `NAME` is the name in the calling cluster, so it has the form `HOME/NAME` for a carried user.
+//!
+//! The receiver checks the link's rights, and then the user's grants in the stricter of the two clusters' access modes.
+//! Without `MODE`, any user of a closed cluster would have the link's full rights in an open one. The caller's
+//! certificate must confirm the first value, and a request without the second value is denied. A forwarding node
+//! replaces every value of the header, so a client cannot forge an identity.
 
 use http::{HeaderMap, HeaderValue};
 

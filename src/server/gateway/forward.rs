@@ -3,6 +3,10 @@
 //!
 //! A credential never leaves the caller's cluster. This node authenticates the caller and sends only the user's name,
 //! and the other cluster checks the grants that it has given to that name.
+//!
+//! A forwarded key would let the other cluster impersonate the user at home, and would not work for client
+//! certificates. The other cluster cannot see a revoked key or a later change of the access mode, so this node ends the
+//! call in those cases. A forwarded request is never forwarded again, so there are no loops.
 
 use std::sync::Arc;
 

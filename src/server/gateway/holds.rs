@@ -3,6 +3,9 @@
 //! Each cluster declares all sources of its streams to itself and to its linked clusters. The receiver stores the holds of
 //! that cluster in the catalog records of the source streams. A declaration is complete, so a source that was removed during
 //! an outage needs no state. Mirrors take part on both sides, so that the holds are in place before a promotion.
+//!
+//! A consumer cannot serve as a hold. The consumers of a work queue must not overlap, and a remote consumer would
+//! outlive a source that was removed during an outage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -3,6 +3,10 @@
 //! Each node keeps one link to every remote cluster in the catalog. It forwards client requests to those clusters, and
 //! serves requests from their nodes within the rights that they have been granted. Only requests that are addressed to
 //! a remote cluster ever wait for it.
+//!
+//! No node depends on another for its links, and nothing is elected, so the number of links grows with the total number
+//! of nodes. Links use the public gRPC API and a small internal service. The peer protocol is unsuitable, because it
+//! refers to local groups and replicas and requires the cluster token, which two clusters must not share.
 
 // Computing the layout of deeply nested futures exceeds the default limit.
 #![recursion_limit = "256"]

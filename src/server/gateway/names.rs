@@ -1,4 +1,13 @@
 //! Keeps the directory current by long-polling linked clusters for changes to their streams, and serves their polls.
+//!
+//! A poll has a digest for each partition of the listing, and the response has the partitions that differ. Unlike
+//! revisions, digests stay valid across nodes and after a catalog rescue. The responding node first runs a read
+//! barrier, so that a partitioned node cannot return an old listing.
+//!
+//! If both clusters share names, the catalog leader stores the listing in the catalog, where a read barrier makes a
+//! remote name visible like a local one. Other nodes store it if the leader has not done so within one poll. Each
+//! command is conditional on the state from before the poll, so a delayed response cannot undo a newer one. Removing an
+//! entry only frees the name, and never deletes data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -2,6 +2,9 @@
 //!
 //! Each read runs in its own task and can outlast a request. An unavailable shard or a slow download therefore delays no
 //! other partition.
+//!
+//! `OFFSET_OUT_OF_RANGE` makes clients skip records. An offset beyond the end therefore gets that error only from the
+//! writer, and after a read barrier.
 
 use std::collections::HashMap;
 use std::ops::Range;

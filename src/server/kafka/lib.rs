@@ -1,4 +1,6 @@
-//! The Kafka listener: an adapter from Kafka's protocol to the [`Service`]. See `docs/internals/kafka.md`.
+//! The Kafka listener: an adapter from Kafka's protocol to the [`Service`].
+//!
+//! The listener stores nothing itself. Nodes learn each other's advertised addresses from the routes of the bus.
 
 // Computing the layout of deeply nested futures exceeds the default limit.
 #![recursion_limit = "256"]

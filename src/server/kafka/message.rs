@@ -1,4 +1,11 @@
 //! Converts between Kafka's records and stored messages.
+//!
+//! A batch normally keeps its producer's bytes and compression. It is converted if it is small, if a record needs a
+//! mapping, or if the stream rewrites records. Framing that some client rejects, such as linked LZ4 blocks or padded
+//! numbers, is converted too, because one such batch would block that client permanently.
+//!
+//! Other protocols, backups, the tier and clusters below version 7 receive converted batches, so their formats have one
+//! kind of batch. Native publishes and restores reject Kafka's form, because its summary could be forged.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,10 @@
 //! `Produce` and `InitProducerId`.
+//!
+//! One record batch becomes one stored batch without message IDs, because a dropped duplicate would shift the offsets
+//! that clients compute.
+//!
+//! Shards forget idle producers, and not every client recovers from `UNKNOWN_PRODUCER_ID`. An unknown producer can
+//! therefore start at any sequence, but only with a batch that it retries on the same connection.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;

@@ -1,5 +1,5 @@
-//! The NATS frontend. Core messages go to the [bus], and JetStream requests to the [`Service`]. It stores
-//! nothing itself. See `docs/internals/nats.md`.
+//! The NATS frontend. Core messages go to the [bus], and JetStream requests to the [`Service`]. It stores nothing
+//! itself.
 
 // Computing the layout of deeply nested futures exceeds the default limit.
 #![recursion_limit = "256"]

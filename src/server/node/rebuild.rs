@@ -1,5 +1,19 @@
-//! Rebuilds a damaged or removed node from the other nodes of its cluster, under a new node id. See
-//! `docs/internals/storage.md`.
+//! Rebuilds a damaged or removed node from the other nodes of its cluster, under a new node id.
+//!
+//! All groups on a node share one log, so after corruption it is unknown which groups have lost votes or entries. None
+//! of the node's replicas may vote again under its old ID. A rebuild has three steps:
+//!
+//! 1. The node asks the cluster to remove its old identity. Nothing changes until the cluster agrees.
+//! 2. The node writes `RENEWAL`, and moves its data to `damaged-TIME/`. Nothing is deleted.
+//! 3. The node joins under the same name, receives new replicas, and removes `RENEWAL`.
+//!
+//! The cluster rejects the request while the removal would cost any group its quorum, including the groups of removed
+//! streams that can still be restored. It also waits until a majority of each group's other replicas is caught up, and
+//! another node has read its whole copy of each group without an error.
+//!
+//! In some cases, the node exits with code 6 instead. A missing subdirectory is more likely an unmounted volume than
+//! corruption, and a subdirectory on a separate volume cannot be moved. With a corrupt `IDENTITY` or `cluster` file,
+//! the node cannot tell the cluster which identity to remove.
 
 use std::future::pending;
 use std::io;

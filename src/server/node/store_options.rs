@@ -1,4 +1,6 @@
 //! Derives the options of the store from the configuration.
+//!
+//! `node.scale` does not enlarge the write buffers, because larger buffers would lengthen flushes and crash recovery.
 
 use super::config::Config;
 use crate::storage::StoreOptions;

@@ -3,6 +3,10 @@
 //! A bundle is applied with one atomic write. Applying a command cannot read the pending writes of another, so the next
 //! command for the same shard belongs to a later entry. The exception is a shard with limits retention, where consumer
 //! commands use only in-memory state and can therefore accompany a publish.
+//!
+//! If a bundle needs a batch that no replica can read, all its commands fail with a retryable error. A later batch of
+//! the same producer or source cannot overtake the retry, because the shard rejects a gap in producer sequences or
+//! source positions. Concurrent unary publishes have no defined order.
 
 use bytes::Bytes;
 use prost::Message as _;

@@ -1,6 +1,6 @@
 //! Raft replication: the log store, the state machine adapter, the registry of local replicas and the peer transport.
 //!
-//! This is the only module that depends on openraft. See `docs/internals/replication.md`.
+//! This is the only module that depends on openraft. See `docs/internals/design.md`.
 
 // Computing the layout of deeply nested futures exceeds the default limit.
 #![recursion_limit = "256"]

@@ -25,6 +25,9 @@
 //! | `memtable_insert_with_hint_prefix_extractor` (options string) | by group | by kind and shard | successive keys with the same prefix are adjacent, so each insert can start from the previous position |
 //! | `max_background_jobs` | 2 | 2 or more | the smallest supported machine has two cores; `log/` is rarely flushed |
 //! | `keep_log_file_num`, `max_log_file_size` | 2, 4 MiB | 2, 4 MiB | RocksDB's own text logs stay small |
+//!
+//! RocksDB's rate limiter is not used, because it would need to know the disk's bandwidth, and its waits follow the
+//! wall clock.
 
 use std::ffi::{CStr, CString};
 use std::path::Path;

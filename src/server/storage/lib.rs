@@ -5,7 +5,8 @@
 //! the Raft log is replayed. Both can point to large values in the files of `payload/`. [`Store`] opens all of them and
 //! hands out [`LogDb`] and [`StateDb`].
 //!
-//! See `docs/internals/storage.md` for the design and the layout of a data directory.
+//! The module `datadir` lists the files of a data directory. `docs/internals/design.md` gives an overview of storage
+//! and of the response to corruption.
 
 mod background;
 mod blobs;

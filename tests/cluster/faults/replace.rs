@@ -18,7 +18,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The nodes whose disks are damaged.
 ///
-/// They recover automatically (see `docs/internals/storage.md`), unless they have lost their identity. The cluster then
+/// They recover automatically (see `node::rebuild`), unless they have lost their identity. The cluster then
 /// cannot tell which node to remove, so an operator must replace them.
 #[derive(Default)]
 pub struct Victims {

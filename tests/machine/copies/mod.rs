@@ -5,6 +5,8 @@
 //! entries, confirmations, rejoins, backups, sources and successors. The schedule stands in for the network, the timers and
 //! the catalog.
 //!
+//! Keys are compared one by one, so their values can come from different moments.
+//!
 //! `MACHINE_CASES` sets the number of histories of each kind, and `SEED` selects and traces one.
 
 macro_rules! trace {

@@ -3,7 +3,7 @@
 //!
 //! Messages between the clusters are delayed, duplicated, reordered or lost. Under planned and forced promotions, no
 //! acknowledged message may be lost, and copies that count as equal must be equal. The design is in
-//! `docs/internals/regions.md`, and `invariants` lists the checks.
+//! `docs/internals/design.md`, and `invariants` lists the checks.
 //!
 //! `SEED=s` runs one schedule and prints its steps. `SEEDS=n` makes each test search `n` schedules, from `SEED` on if that is set.
 

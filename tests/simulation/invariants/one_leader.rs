@@ -12,7 +12,7 @@
 //! - The voters are those of the last membership in the candidate's log. That membership may be uncommitted, but it is
 //!   not older than the one that was committed when the election started.
 //! - The leader has not restarted since its election. After a restart it needs a new leader id (see
-//!   `docs/internals/replication.md`).
+//!   `src/server/raft/group/mod.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

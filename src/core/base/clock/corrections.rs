@@ -2,6 +2,12 @@
 //!
 //! While the wall clock is distrusted, time continues from the last timestamp. If the wall clock later proves to be
 //! right, the node's time jumps forward, and the timestamps issued in between are too early by the size of that jump.
+//!
+//! Age limits, TTLs and deduplication windows add the correction, and the stored timestamps do not change. Merging two
+//! corrections can only delay expiry.
+//!
+//! Each node saves its corrections in a file, and sends them with every clock reading. The catalog could only be a
+//! third copy, because a node records corrections at startup and without a quorum, and TTLs expire without the catalog.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,11 @@
 //!
 //! Requests that arrived before such a pause may be stale. A client may have retried them on another node, and the
 //! deduplication window may have passed since.
+//!
+//! Each operation checks for a pause itself, because the right response depends on the caller. A publish session must
+//! end, a catalog change that was already sent must report an unknown outcome, and the planner must discard its
+//! observations. A request that waited in a socket is admitted only after the pause, so changes are also rejected for a
+//! short time afterwards.
 
 use std::time::Instant;
 

@@ -4,6 +4,15 @@
 //! Two clocks agree if they differ by less than [`DISAGREEMENT_US_MAX`]. A clock is confirmed once a majority has
 //! agreed with it since its node started. If any clock is confirmed, only confirmed clocks vote, so machines that boot
 //! with the same wrong time cannot outvote one that kept running.
+//!
+//! A confirmed clock stays confirmed while other nodes are offline, because a clock that has not jumped is still right.
+//! With an even number of clocks, the median is the later one, because a timestamp that is too early makes a message
+//! expire too soon. A node whose clock is outvoted does not expire messages by its peers' time, because it would base
+//! an irreversible decision on readings that are several seconds old.
+//!
+//! Marzullo's algorithm, which finds one interval that a majority agrees on, is not used. Without a majority it has no
+//! result, but timestamps, redeliveries and deduplication must continue. It also ignores the slow clock of a minority,
+//! whose timestamps are in the data, and lets nodes that boot with the same wrong time outvote a confirmed clock.
 
 use super::DISAGREEMENT_US_MAX;
 

@@ -2,6 +2,10 @@
 //!
 //! The messages that a call holds carry its ID. The ID is dropped when they are settled or their ack wait expires, so
 //! it needs no limit or expiry of its own.
+//!
+//! A repeated claim, or a higher retry of the same request, receives those messages again. A release applies only while
+//! its own request holds them, so a node that is still serving an earlier retry cannot release the messages of a later
+//! one.
 
 use super::claim::push_merged;
 use super::runs::{Run, RunState};

@@ -1,5 +1,13 @@
 //! The per-key index of a keyed consumer. It records which keys a session is processing, and which keys have messages
 //! waiting.
+//!
+//! A key belongs to at most one session, and to none while it has no outstanding message. Keys are mapped to the 4,096
+//! slots that also distribute messages over shards.
+//!
+//! | Rejected alternative | Reason |
+//! |---|---|
+//! | One message in flight per key | Each key would be limited to one message per round trip. |
+//! | Assign ranges of keys to clients | Ranges move as clients join or leave, and then wait for slow clients. |
 
 use std::collections::{BTreeMap, BTreeSet};
 

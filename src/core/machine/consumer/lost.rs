@@ -6,6 +6,9 @@
 //! To find a message that crashes its clients, the affected messages are then delivered one at a time. If a session is
 //! lost while it has only one unacknowledged message, the node that served the client reports that the application
 //! received the message. That delivery counts as a normal attempt.
+//!
+//! Only that node sees the session's messages from all shards, so this needs no support from clients. Always delivering
+//! the last attempt alone would disable prefetching with a `max_deliver` of 1, and stall clients that process batches.
 
 use super::runs::{Run, RunState};
 use super::{Claimed, ConsumerState};

@@ -1,5 +1,10 @@
 //! Applies *settlements*: acks, naks and other reports about delivered messages. Also requeues the messages whose ack
 //! wait has expired or whose session has ended.
+//!
+//! An ack applies regardless of which session holds the message now. If a late ack were ignored, the client would
+//! receive a confirmation, but the message would be redelivered anyway. A redelivery that was claimed before the ack
+//! may already be in flight or prefetched, so clients discard redeliveries of messages whose ack their session has
+//! confirmed. They cannot rely on their own deadlines, because a clock correction can end an ack wait early.
 
 use std::collections::HashSet;
 use std::ops::Range;

@@ -1,6 +1,10 @@
 //! Undoes a reset or a filter edit that a forced promotion has lost, because it may have skipped messages.
 //!
 //! Each shard records the consumer's position before every edit; see [`crate::wire::consumer_history`].
+//!
+//! A shard with an edit that the first shard's record does not list returns to that position. It uses the consumer's
+//! recorded start instead if it did not receive the edit directly after the previous revision, if the list no longer
+//! reaches back to that edit, or if the stream is a work queue.
 
 use super::{ConsumerState, offsets};
 use crate::model::Sequence;

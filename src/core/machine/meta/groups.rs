@@ -1,7 +1,15 @@
 //! Formation and membership changes of data groups.
 //!
 //! A group has at most one change in progress. New replicas join as learners and catch up. Then a single
-//! joint-consensus change promotes them and removes the old voters. See `docs/internals/placement.md`.
+//! joint-consensus change promotes them and removes the old voters.
+//!
+//! Two single-server changes would instead leave the group with an even number of voters in between. Each change names
+//! the version (`epoch`) of the group's membership, and reports for any other version are rejected.
+//!
+//! The planner can abort a change while its learners are catching up. Once the change is `ready`, a partitioned leader
+//! may already be executing it. It can then be aborted only after the group has committed a newer membership that has
+//! the old voters and none of the learners. A group with a pending change cannot be repaired, so its leader aborts a
+//! `ready` change that stays blocked.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

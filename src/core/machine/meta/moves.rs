@@ -2,7 +2,34 @@
 //!
 //! A move has four steps: it is planned, the source group freezes the shard (*seal*), the target group takes it over
 //! (*adopt*), and the move is marked done. Exactly one group owns the shard at any time, and the `group_id` in the
-//! shard's placement names that group. See `docs/internals/placement.md`.
+//! shard's placement names that group.
+//!
+//! The report of the seal commits the move. The move ends when every live replica has purged its log past the seal and
+//! the adoption, and neither group can change its members until then. A new replica must never replay either entry,
+//! because it could overwrite the shard while another group owns it. Each group therefore records the index of its
+//! latest seal or adoption as `log_floor`, up to which a new replica needs a snapshot.
+//!
+//! # Why every replica must confirm the seal
+//!
+//! A node that missed the seal could later receive a snapshot without the shard, and would have nothing to adopt. A
+//! snapshot that still has the shard could overwrite a newer, adopted copy. Four rules prevent both cases:
+//!
+//! 1. Every replica, including learners, must flush the seal. Only replicas on removed nodes are exempt.
+//! 2. The move is aborted if a replica does not confirm in time, and the source group then unseals the shard. The shard
+//!    remembers the ID of the aborted move, so a delayed seal has no effect.
+//! 3. A node keeps a sealed shard that a local replica has yet to adopt, even when it installs a snapshot or deletes
+//!    the source replica.
+//! 4. A group sends no snapshot while it has a sealed shard whose move has not been aborted.
+//!
+//! The cost is that a shard cannot leave its group while one of the group's nodes is offline. During a move, publishes
+//! pause for two flushes, or for a few seconds if a node fails at that moment.
+//!
+//! | Rejected alternative | Reason |
+//! |---|---|
+//! | Confirm with a majority | A replica could still miss the seal. |
+//! | Keep the source log until all replicas have adopted | An offline node would block log purges indefinitely. |
+//! | Fetch a missed shard from the target group | Copies would still be lost, and readers could see older data. |
+//! | Copy the shard between the groups | It doubles the data, and creates two owners. |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! Registration, draining and removal of nodes, and the cluster version that they support.
+//!
+//! Maintenance has no time limit, because any limit would be too short for some repairs. A node in maintenance can
+//! still win an election, since it may have the longest log. The planner then moves the leadership away again.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
 //! Assigns shards to groups, and groups to nodes.
+//!
+//! While groups are being filled, the shards of one stream alternate between them. The stream then uses a multiple of
+//! its number of nodes, because four equal groups would give one of three nodes half of the work.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Recovers groups that have permanently lost their quorum. See `docs/internals/recovery.md`.
+//! Recovers groups that have permanently lost their quorum. `control::recovery` describes the steps.
 
 use std::collections::BTreeSet;
 

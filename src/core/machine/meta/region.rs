@@ -1,5 +1,8 @@
 //! Region policies, which select the streams of a linked cluster that this cluster mirrors. There is at most one policy
 //! per link, so they are stored in the cluster record.
+//!
+//! The entry that removes a mirror also records its stream ID in the policy, so the catalog leader cannot recreate the
+//! mirror in between. A new stream with the same name has another ID, and is mirrored.
 
 use std::fmt;
 

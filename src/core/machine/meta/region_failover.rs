@@ -2,6 +2,11 @@
 //!
 //! A stream joins a failover when `region failover` names it, or when it is created while the failover is in effect. It
 //! leaves when the original region becomes its writer. A failover is in effect while it holds at least one stream.
+//!
+//! The record is in the new writer's catalog, so it outlives a destroyed region. It is the only state of the commands
+//! `region failover` and `region failback`. They derive each step from a stream's current role, so they can be repeated
+//! after an interruption. A stream can join the failover until the last promotion of a failback, so that command then
+//! requests the list again.
 
 use super::cluster::ClusterState;
 use super::stream_table::StreamTable;

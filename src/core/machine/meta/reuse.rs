@@ -2,7 +2,22 @@
 //!
 //! A node with a stale view of the catalog still publishes to the stream that used to have the name or subjects. Every
 //! shard of that stream must therefore apply the change before another stream can take them over. Once a shard has
-//! applied the change, it rejects the stale publishes. See `docs/internals/state-machines.md`.
+//! applied the change, it rejects the stale publishes.
+//!
+//! The shard's log is the only place through which all publishes pass, so the check is there:
+//!
+//! 1. A removal, an `undelete`, or an update that drops subjects raises the stream's `publish_revision`. Shards reject
+//!    batches that were validated against an older revision.
+//! 2. Each shard's leader writes the new settings to its log (`UpdateShard`), and reports to the catalog
+//!    (`ShardsUpdated`).
+//! 3. Until all shards have reported, a new stream with that name or those subjects stays in the state `creating`.
+//!
+//! A group that is down cannot be distinguished from one that is partitioned and still accepts publishes. The catalog
+//! therefore stops waiting for a group only when its nodes are removed, or when the data of at least half of its
+//! replicas is damaged or missing. That data may become readable again, so the group's `forgotten_shards` lists the
+//! removed stream's shards, and its next leader deletes them first. Until then, a node with a stale catalog can still
+//! publish to them. The same risk exists after `node remove --accept-loss`, if a group had just moved its replica off
+//! the removed node and was partitioned before it could report the move.
 
 use std::sync::Arc;
 

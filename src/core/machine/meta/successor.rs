@@ -2,6 +2,10 @@
 //!
 //! The move need not wait for the former owner's shards, as [other reuses](super::reuse) do. An unfinished successor
 //! accepts no publishes, so at most one of the two streams stores messages on these subjects.
+//!
+//! A successor is *unfinished* while it has the metadata key `mainstem.successor-of`. It then also republishes nothing,
+//! and cannot be read as a source. An update removes the key once the predecessor's shards have applied the exchange
+//! and their messages are copied.
 
 use super::reuse::lose_subjects;
 use super::{MetaMachine, MetaRejection, id_of, spec_of};

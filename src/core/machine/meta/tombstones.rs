@@ -4,6 +4,20 @@
 //! cluster version 3, a node therefore deletes its replica of an unlisted Raft group only if the group has a tombstone.
 //!
 //! Tombstones are bounded. If one is evicted before an offline node has seen it, that node quarantines the data.
+//!
+//! A node deletes data only in these cases, and quarantines all other data that the catalog does not list:
+//!
+//! - **A shard:** its stream's removal is final (`doomed`), or its group lists it in `forgotten_shards`.
+//! - **A replica of an unlisted group:** the group has a tombstone, and the replica holds no shard that a rescue
+//!   forgot.
+//! - **A replica of a listed group:** the group lists it in `removed`, and it does not predate a rescue. Any other
+//!   former member waits until the leader confirms that a majority of the listed voters is up to date without it.
+//! - **The sealed copy of a moved shard:** the catalog lists the shard in a group on other nodes. Alternatively, the
+//!   stream is gone, and the move's target has a tombstone or is a listed pooled group.
+//! - **A quarantined shard:** `mainstem quarantine drop` has written a tombstone for the shard and its group.
+//!
+//! IDs are assigned in ascending order. An ID that has not been assigned yet may just be missing from the node's copy
+//! of the catalog, so the node keeps its data.
 
 use std::ops::Range;
 

@@ -1,4 +1,12 @@
 //! A shard's state for mirrored durability, on the writer and on the standby.
+//!
+//! Only a *complete* mirror can stand in for its origin, although it may still lag. It has reached the tail that the
+//! origin had when the copy began, has been compared with the origin since the last forced promotion, and has deleted
+//! no message that the origin retains.
+//!
+//! Only a complete mirror confirms messages or starts a planned promotion. The exception is a standby that is found to
+//! be missing messages while mirrored durability is in force. It keeps confirming, and is rebuilt once the level is
+//! lowered.
 
 use super::ShardMachine;
 use crate::machine::migrate::FrozenRule;

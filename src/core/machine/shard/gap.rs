@@ -3,6 +3,9 @@
 //!
 //! Writer epochs protect every position that has a token. The gap protects plain numbers, such as the position of a Kafka
 //! client or the revision in a publish condition.
+//!
+//! The gap is stored like deleted messages. An unbounded gap would need a new kind of record in the storage, feeds,
+//! backups and the tier.
 
 use super::ShardMachine;
 use super::store::GAP_MAX;

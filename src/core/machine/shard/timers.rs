@@ -1,4 +1,9 @@
 //! Encodes and splits the sequence ranges of timers, for both TTLs and schedules.
+//!
+//! A timer covers the messages of one log entry that share a deadline. The shard's record holds the earliest deadline,
+//! so an idle shard costs nothing. If a message is deleted for another reason, its timer stays until the deadline,
+//! because finding the timer earlier would mean reading every trimmed batch. Mirrors maintain timers, but use them only
+//! after a promotion.
 
 use std::ops::Range;
 

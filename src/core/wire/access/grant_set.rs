@@ -1,4 +1,7 @@
 //! Merges and removes the grants of a user or role.
+//!
+//! There are no deny rules, so a part of a grant cannot be removed. For example, `eu.paris` cannot be revoked from a
+//! user who has `eu.>`, nor the stream `orders` from a user who also has `ord*`.
 
 use std::collections::BTreeMap;
 

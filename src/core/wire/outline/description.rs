@@ -1,4 +1,9 @@
 //! The objects that describe a shard, so that it can be recovered from the store alone.
+//!
+//! - The *description*, `shards/SHARD_ID`, has the stream's settings and owners, and the shard's floor and writer
+//!   epochs. It precedes the first segment of each epoch, and is written again after each sweep.
+//! - The *swept state*, `shards/SHARD_ID.state`, has the shard's positions, source positions, needed segments and
+//!   deleted sequences. A sweep writes it before it changes any segment.
 
 use std::ops::Range;
 

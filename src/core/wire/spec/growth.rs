@@ -2,6 +2,10 @@
 //!
 //! The shard map keeps its original shards, so native publishers are unaffected. Only producers that choose a shard
 //! themselves use the added ones.
+//!
+//! An update records the original count in `hashed_shards`. The new shards are *pending* until each has reported the
+//! update, and a node's view hides them until then. A consumer has no start in a new shard, so it begins with the
+//! shard's first message.
 
 use super::SpecError;
 use crate::wire::v1::{RetentionPolicy, StreamSpec};

@@ -1,7 +1,7 @@
 //! Deletes expired messages in the shards that this node leads, by proposing an expiry command to their Raft log.
 //!
 //! The command is proposed only if a deadline has passed, and only while the cluster's clocks agree, so that a wrong
-//! clock cannot empty a stream. See `docs/internals/time.md`.
+//! clock cannot empty a stream. See `docs/internals/design.md`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -3,6 +3,10 @@
 //! A session asks for messages with a *claim*, and reports processed messages with acks. It sends both to the
 //! dispatcher in a *call*. The dispatcher combines concurrent calls into one Raft log entry. Nothing is written while
 //! sessions only wait for messages.
+//!
+//! A claim is committed before its messages are sent. Otherwise a new leader would not know what was sent, and could
+//! lose acks, skip messages or miscount attempts. The leader assigns only sequences, which spreads the reads over the
+//! replicas.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};

@@ -1,5 +1,5 @@
 //! The leader side of consumers. Each shard's leader runs one `Dispatcher` per active consumer, which assigns messages
-//! to sessions. Any node can serve a session by calling the leaders. See `docs/internals/consumers.md`.
+//! to sessions. Any node can serve a session by calling the leaders. See `docs/internals/architecture.md`.
 
 mod backlog;
 mod changes;

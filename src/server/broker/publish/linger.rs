@@ -2,6 +2,8 @@
 //!
 //! A round costs each replica about as much as a hundred small messages. With many concurrent callers, fewer and
 //! larger rounds therefore lower the latency for all. A single caller never waits.
+//!
+//! Without this wait, the benchmark `sync-200` loses about 15% of its throughput. Forwarding nodes do not wait.
 
 use std::time::Duration;
 

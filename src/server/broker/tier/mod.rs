@@ -1,6 +1,9 @@
 //! Tiered storage: offloads old batches to an object store, reads them back, and maintains the objects.
 //!
-//! See `docs/internals/tiering.md`.
+//! A shard's leader uploads a segment, reads it back, and proposes `Offload`. The command contains the outlines that
+//! replace the batches, so all replicas store identical bytes. Every retained sequence still has a local record, so
+//! snapshots, shard moves and the scrubber need no special handling. Applying an entry, starting a node and electing a
+//! leader never contact the store.
 
 mod describe;
 mod frames;

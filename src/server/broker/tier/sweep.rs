@@ -3,6 +3,16 @@
 //!
 //! A sweep first writes a mark beside an unused object. A later sweep deletes the object if it is still unused, and the mark
 //! is old enough by the store's clock. The delay therefore survives restarts and changes of leader.
+//!
+//! Nothing is deleted in response to an error, because a command with an unknown outcome may still adopt its object. An
+//! object is unused only in two cases, both of which are permanent:
+//!
+//! - No outline with a retained message names it, and the shard would reject the command that adopts it.
+//! - The catalog has a tombstone for its shard. A stream with a lost shard gets none.
+//!
+//! While a needed object is missing, every object that overlaps it is needed too, because it may have the only copy of
+//! those messages. A rescue can make all these conclusions wrong, so a sweep deletes objects only while its cluster is
+//! the only owner of the location.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,11 +1,13 @@
 //! Checks that the replicas of each Raft group that this node leads have identical state, and rebuilds a replica that
 //! diverges from the majority.
 //!
-//! Log entries written before feature level 2 could make replicas diverge, and later entries do not repair that. See
-//! `docs/internals/placement.md`.
+//! Log entries written before feature level 2 could make replicas diverge, and later entries do not repair that.
 //!
 //! The leader compares the digests of all shards before it acts. A replica is correct only if it agrees with the
 //! majority on every shard, because a rebuilt replica receives its whole state from the leader.
+//!
+//! A digest omits the messages, because checksums detect corrupt bytes, and any divergence also changes the shard's
+//! record. Results are not persisted, because comparing again is cheap, and a replaced disk would invalidate them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

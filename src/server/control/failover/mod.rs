@@ -6,8 +6,29 @@
 //! identifies the promotion. A writer that learns of a later epoch is *fenced*: it stops accepting publishes.
 //!
 //! This file has the rules for changing a failover state. [`Machine`] decides when to apply them, and which messages to
-//! send. Both are pure: the gateway performs the I/O and runs the timers. Safety depends on no clock or lease. See
-//! `docs/internals/regions.md`.
+//! send. Both are pure: the gateway performs the I/O and runs the timers. Safety depends on no clock or lease.
+//! `docs/internals/design.md` explains why.
+//!
+//! # Planned promotion
+//!
+//! 1. The mirror sends the writer a request with a random token and the mirror's current epoch.
+//! 2. If that is the writer's epoch, the writer *seals* its shards, which stops publishes. It returns their tails, a
+//!    digest of each shard's consumers, and the stream's settings.
+//! 3. The mirror applies the settings, and waits until it has the same tails and digests and its feeds have passed the
+//!    seal. It checks that it would retain the messages of the writer's consumers, and repeats the request.
+//! 4. The writer compares the tails, digests and settings, commits the grant, and becomes a mirror. The requester
+//!    commits the new epoch, and becomes the writer.
+//!
+//! Publishes pause for three one-way trips between the regions, three catalog commits, and one log entry in each copy
+//! of a shard. Once the mirror has repeated its request, only the writer can refuse the promotion. A new catalog leader
+//! therefore assumes that its predecessor has repeated the request.
+//!
+//! # Rejoining
+//!
+//! A fenced copy that has not diverged becomes a mirror. A diverged copy is quarantined under a new name, and a new
+//! mirror is created. The copy is not truncated, because readers, snapshots and caches rely on a shard's tail never
+//! decreasing. An operator must request the rejoin, because it needs disk space for two copies, and because the
+//! quarantined messages have to be reviewed.
 
 mod announcement;
 mod change;

@@ -1,6 +1,6 @@
 //! Finds damaged batches, repairs them from other replicas, and deletes them if an operator accepts their loss.
 //!
-//! See `docs/internals/storage.md`. The calls between nodes need no quorum and no leader.
+//! The calls between nodes need no quorum and no leader.
 
 mod copies;
 mod loss;

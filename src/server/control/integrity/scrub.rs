@@ -1,4 +1,7 @@
 //! The scrubber: reads the Raft log and all applied state, so that damage is repaired before a second replica has it too.
+//!
+//! Batches are read through the page cache, so damage to the disk under a cached page is found only after that page is
+//! evicted.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;

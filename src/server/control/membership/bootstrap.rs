@@ -7,7 +7,12 @@
 //! - it has announced its intent to found a cluster, and afterwards the node at every join address has responded that
 //!   it is not in a cluster.
 //!
-//! `docs/internals/placement.md` explains why this cannot produce two clusters.
+//! If two nodes announce that intent, the later one must see the other's announcement, so they cannot both proceed. A
+//! random number decides which node withdraws. The store ID cannot serve as that number, because cloned machines share
+//! it.
+//!
+//! The protocol requires that all possible founders list each other in `--join`, and that the list includes a node of
+//! any existing cluster. An unresponsive address never counts as having no cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -2,6 +2,9 @@
 //!
 //! The catalog has an odd number of voters, up to `meta_voters_max` (five by default), spread across zones. Losing a
 //! node never reduces that number: a dead voter remains until another node can replace it.
+//!
+//! A node whose catalog replica has failed has no catalog from which to read the ID of the replacement. The catalog
+//! leader therefore announces that ID in its pings.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,11 @@
 //! Plans replica changes for data groups: replacing lost replicas, scaling, draining nodes, and enforcing placement
 //! constraints.
+//!
+//! A failed replica is replaced on the same node, which preserves the zone spread. Its data must then be deleted before
+//! the membership change commits, although other replicas may be missing entries that it has acknowledged. The planner
+//! and the node therefore both require that a majority of the voters is caught up without it. If the change is aborted
+//! after the deletion, the node keeps reporting the replica as failed, and it is replaced again. A group's only copy is
+//! never replaced.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,8 @@
 //! Splits a pooled group that is busy, or that leaves nodes unused. A shard that alone keeps its group busy gets a
 //! dedicated group.
+//!
+//! One catalog entry creates a pooled group on the same nodes, and plans a move for every second shard. Leaders and
+//! replicas are then balanced as usual. A node failure aborts the remaining moves, and they are not resumed.
 
 use super::{GroupShape, NodeReport, Planner, Step};
 use crate::wire::internal::v1::ChangeReason;

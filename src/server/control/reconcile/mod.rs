@@ -6,6 +6,15 @@
 //! the set of local shards has changed.
 //!
 //! Every step is idempotent and derived from the current state, so the reconciler can be interrupted at any point.
+//!
+//! # Deleting a removed replica
+//!
+//! The node marks the replica's log as removed, deletes the shards, flushes the state database, deletes the log, and
+//! reports `ReplicaGone`. A crash between these steps is harmless, because the log records its owner, so no other
+//! replica can reuse it.
+//!
+//! Until that report, the node receives no new replica of the group, because both replicas would use the same storage
+//! keys. For the same reason there is no grace period, unless no node of a current replica is connected.
 
 pub(crate) mod create;
 mod dropped;

@@ -1,4 +1,8 @@
 //! Decides from the surveys whether a group has lost its quorum, and from which replica it continues.
+//!
+//! The chosen log has every entry that a survivor knows to be committed, so no survivor has to undo an applied entry.
+//! Learners are candidates too, so the rescued catalog has every change on which any survivor has acted. A group that
+//! can still commit is never rescued.
 
 use crate::model::NodeId;
 use crate::wire::internal as pb;

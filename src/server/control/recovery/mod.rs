@@ -1,7 +1,25 @@
-//! Recovers a cluster from its surviving nodes. See `docs/internals/recovery.md`.
+//! Recovers a cluster from its surviving nodes.
 //!
 //! The node that receives a request coordinates one step, and keeps no state. It derives the step from a survey of all
 //! survivors, so any node can continue an interrupted recovery.
+//!
+//! 1. **Fence.** Each survivor ends all contact with the lost nodes, and records them in its file `removed-nodes`, with
+//!    the IDs that lost entries may have assigned. It could otherwise form a second quorum with nodes that return.
+//! 2. **Rescue the catalog.** If the catalog has no quorum, its best replica appends the rescue, the removal of the
+//!    lost nodes, and a membership in which it is the only voter. Otherwise the removal is an ordinary entry.
+//! 3. **Choose.** One catalog entry names the best replica of each group without a quorum, and begins a writer epoch in
+//!    the group's streams.
+//! 4. **Rescue the groups.** The reconciler of each chosen node appends the shards' new settings, and then the
+//!    membership, so that no message is stored before the new epoch. The other survivors become learners.
+//!
+//! The last step follows from the catalog, so it finishes without the command. The term of its membership shows a
+//! replica that it has been rescued, so a stale catalog cannot make it the only voter again.
+//!
+//! | Rejected alternative | Reason |
+//! |---|---|
+//! | Run a command on each stopped survivor | The operator would have to compare the logs of every group. |
+//! | Make all survivors voters | A lagging replica would block publishes until it has caught up. |
+//! | Replace a lost shard by an empty one | Its stream would look complete, and could not be restored under its name. |
 
 mod choice;
 mod local;

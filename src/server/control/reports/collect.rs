@@ -1,4 +1,6 @@
 //! Requests reports from all nodes concurrently and collects those that arrive in time.
+//!
+//! Unresponsive nodes are listed, so that an incomplete report never looks healthy.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

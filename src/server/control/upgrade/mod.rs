@@ -3,6 +3,8 @@
 //! An upgrade is in progress while the previous binary may still apply the catalog's log, so none of its state is in the
 //! catalog. Each node stores the latest hold or release in a file, and nodes exchange their state directly. Automatic
 //! activation needs a response from every node, so it cannot miss a hold that any node has stored.
+//!
+//! Each node measures the upgrade delay with its monotonic clock, so that a clock jump cannot end an upgrade early.
 
 mod survey;
 

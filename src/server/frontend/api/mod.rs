@@ -2,6 +2,17 @@
 //!
 //! Handlers translate a request into a call of the node's own gRPC services, so grants, quotas, metrics and forwarding to
 //! other regions apply unchanged.
+//!
+//! A new unary method needs no HTTP code, because the descriptors drive its conversion. A new short route must also be
+//! described in `openapi.json`.
+//!
+//! | Threat from a browser | Defence |
+//! |---|---|
+//! | A request from another site | `Origin` must be the node's own, or listed. No `GET` changes anything. |
+//! | DNS rebinding | `Host` must name the node, unless the request has a key. A wrong key is always rejected. |
+//! | A page uses the console's session | Cookies are ignored. |
+//! | The browser remembers a Basic password | Browsers receive no Basic challenge. |
+//! | A stored value runs as a page | Values are `application/octet-stream`, with `nosniff` and a sandbox policy. |
 
 mod call;
 mod connect;

@@ -1,4 +1,23 @@
 //! Turns the changes of a shard into frames. This part of a feed has no timers, and reads only through [`FeedSource`].
+//!
+//! Besides the batches and deletions, a frame carries the state that a promotion needs:
+//!
+//! - **Producer sequences** are stored with each batch. If they were copied separately, a producer could retry after a
+//!   promotion, and receive an ack for a batch that never reached the mirror.
+//! - **The IDs and producer sequences of deleted messages** are stored by the log entry that moves the mirror's tail
+//!   past those messages, so a promotion needs no extra step.
+//! - **The deduplication window** is in every frame, because settings arrive later than messages. A mirror keeps IDs
+//!   for the longer of that window and its own.
+//!
+//! # Replacements
+//!
+//! A message may have been deleted because a later one replaced it, and a mirror that is promoted at any instant must
+//! have one of the two. The replacement can itself be replaced before the feed reads it, and then arrives as a deleted
+//! message. The frame then has `complete_at`, the origin's tail after the read.
+//!
+//! Until the mirror reaches that tail, it confirms nothing further and keeps its older messages. Below the origin's
+//! floor, it deletes only the messages whose replacements it has, those that have expired, and the excess over three
+//! times its size limits.
 
 use super::deletions::DeletionQueue;
 use super::source::FeedSource;

@@ -2,6 +2,9 @@
 //!
 //! Deletions are sent in ascending order, so that the removal of a delete marker does not overtake that of the values which
 //! it hides. A scan of the whole shard finds those that the shard does not remember. A *version* is a value of `Positions::last_deletion`.
+//!
+//! A feed that falls behind during a scan finishes the scan first, and can then break that order. Publishes would stop
+//! during the scan if confirmations waited for deletions, so they wait only for the deletions of scheduled messages.
 
 use std::collections::BTreeMap;
 

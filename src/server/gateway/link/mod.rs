@@ -1,5 +1,8 @@
 //! A node's link to another cluster: a set of connections to one of that cluster's nodes, with health checks and
 //! reconnection.
+//!
+//! A link has five HTTP/2 connections, so that one kind of traffic cannot block another. One carries the health checks,
+//! three carry forwarded calls with different flow-control windows, and one carries mirror feeds and failover calls.
 
 mod dial;
 mod identity;

@@ -1,5 +1,8 @@
 //! The read barrier of a mirror. Like Raft's ReadIndex, it asks the writer for its position, and waits until the local copy
 //! has reached it. The messages therefore cross the link only once, and the link needs no further right.
+//!
+//! Forwarding the read would send every message over the link once per reader, and would need the user's grants in the
+//! writer's cluster. A session runs this barrier once. After that, its heartbeats only check that the link is up.
 
 use std::time::Duration;
 

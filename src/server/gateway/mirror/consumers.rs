@@ -1,4 +1,7 @@
 //! Stores the consumer checkpoints that a feed carries, as the mirrored shard's standby consumers.
+//!
+//! A checkpoint carries the origin's times. If they are ahead of the local clock, the consumer's first log entry after
+//! a promotion moves them back. If the origin's clock was behind, redelivery delays end early by the difference.
 
 use std::collections::HashSet;
 use std::time::Duration;

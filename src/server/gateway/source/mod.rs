@@ -3,6 +3,9 @@
 //! The node that leads the stream's first shard reads the sources. Each destination shard stores its position in each
 //! source and rejects batches that do not continue from it. Two nodes that read the same source concurrently therefore
 //! cannot create duplicates.
+//!
+//! A JetStream mirror is a source whose batches keep their sequences and append times. Unlike a mirror between regions,
+//! it has its own name, limits and consumers, and does not follow deletions.
 
 pub(super) mod distributor;
 mod error;

@@ -2,6 +2,8 @@
 //!
 //! Each such copy names its [origins](super::origin). The destination's shards keep their positions in a source that was
 //! removed, so this also works after the predecessor is gone.
+//!
+//! A restored predecessor has a new ID, so a destination that has read only the original copies its messages again.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,15 @@
 //! The catalog leader's work for mirrored durability: it raises the streams that a policy selects, restores lowered
 //! streams, changes standbys, and removes former copies that are no longer needed. It never lowers a level.
+//!
+//! A change of the standby has three steps, so that the cluster that the mirrors name has every acknowledged message:
+//!
+//! 1. Acks wait for the old standby until the new one confirms the acknowledged messages in time.
+//! 2. The writer stops accepting the old standby's confirmations, and waits until the new one has all of those
+//!    messages.
+//! 3. The writer announces the new standby, whose confirmations count once it has received the announcement.
+//!
+//! Before steps 2 and 3, the old standby must state that it has not taken over, unless it has been unavailable since
+//! the request.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,13 @@
-//! Mirrored durability. The leader of each shard follows the tail of the standby's mirror, and commits it to the shard's
-//! log, which releases the waiting acks and readers. See `docs/internals/regions.md`.
+//! Mirrored durability. The leader of each shard follows the tail of the standby's mirror, and commits it to the
+//! shard's log, which releases the waiting acks and readers.
+//!
+//! Every replica therefore knows which messages clients may see. The Raft group never waits for the standby, so its
+//! other shards are unaffected.
+//!
+//! A confirmation counts only as far as the epochs of both copies agree, so a promotion fences the old writer without a
+//! lease or a clock. The mirror must also be complete, and have the latest edit of the options that the option table
+//! marks as confirmed. For an interest stream, both its shard and its first shard, which decides after a promotion,
+//! must have the writer's consumers.
 
 mod changes;
 pub(super) mod interest;

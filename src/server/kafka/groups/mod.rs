@@ -2,6 +2,11 @@
 //!
 //! A change is stored before any client sees it, conditionally on the previous revision. A new coordinator therefore
 //! continues without a rebalance, and a former one cannot start a generation.
+//!
+//! The stream of the groups is `kafka-groups` in the system namespace, and is neither mirrored nor backed up. Offsets
+//! are stored in the shards that they refer to instead, as the position of a consumer. A commit carries the group's
+//! revision, and a shard rejects a lower one than it has seen, which fences a former coordinator. Checkpoints omit that
+//! revision, because another cluster has its own.
 
 mod admin;
 mod assignors;

@@ -1,4 +1,9 @@
 //! The conventions of JetStream's JSON, and the storage of settings that only this frontend knows.
+//!
+//! The configuration that NATS clients see is derived from the native settings. A field that cannot be derived is
+//! stored under the metadata key `nats.config`, as `{"field": [value, fingerprint]}`. The fingerprint is the CRC-32 of
+//! the derived value's JSON, or 0 if there is none. Existing streams depend on this derivation, so never change it for
+//! an existing field.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};

@@ -9,7 +9,11 @@
 //! dropped only if the leader's node has also closed its own sessions to this node.
 //!
 //! Safety does not depend on this detection. The election is an ordinary one that starts earlier, and no read relies on
-//! the lease. See `docs/internals/replication.md`.
+//! the lease.
+//!
+//! A proxy that refuses connections on behalf of a live node can therefore cause only needless leader changes. If
+//! connections time out instead, as with a host without power or a paused process, the normal timeouts apply.
+//! Shortening those timeouts would depose the leaders of slow nodes.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,11 @@
-//! The state of a group whose heartbeats are replaced by node heartbeats. See `docs/internals/replication.md`.
+//! The state of a group whose heartbeats are replaced by node heartbeats.
+//!
+//! A group is *idle* if it has had no new entry for a while, and every follower responds and has the whole log. Its
+//! node then sends each peer one heartbeat with the terms of all idle groups. A follower measures the lease and the
+//! election timeout from the last heartbeat of either kind, so a failover takes no longer.
+//!
+//! The group wakes for a proposal, and when a follower or its node stops responding. Node heartbeats only delay
+//! elections: commits and read barriers never rely on them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

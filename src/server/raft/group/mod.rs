@@ -1,4 +1,15 @@
 //! [`Group`], the handle to the local replica of a Raft group.
+//!
+//! # A restarted leader needs a new term
+//!
+//! A leader replicates entries before its own fsync completes, and the followers alone can commit them. After a power
+//! failure, the leader may be the replica that lost those entries. A leader that resumed its old term would break two
+//! guarantees:
+//!
+//! - It would write different entries under the same log IDs. Followers treat equal IDs as equal entries, so the
+//!   replicas would diverge permanently.
+//! - It would take its commit index from its own stored value, which is not fsynced and may be too low. Linearizable
+//!   reads could then miss acknowledged messages.
 
 mod bypass;
 mod damaged;

@@ -1,4 +1,8 @@
 //! Bootstraps a new group when the voter that was chosen to do so (the *founder*) is unavailable.
+//!
+//! Two founders are safe, because they are just two candidates, and the loser's first entry is overwritten. The
+//! election is slow, though: only the founder with the higher log ID can win, and openraft waits for two election
+//! timeouts after it has seen a greater log.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;

@@ -2,8 +2,8 @@
 //!
 //! The cause of a failure may be transient, such as a disk read error. A failed replica is therefore restarted on its
 //! existing log and state, so no acknowledged data has to be rebuilt. A replica that keeps failing is reported to the
-//! planner, which replaces it if possible (see `docs/internals/placement.md`). Restarts continue with backoff until
-//! then. A replica with damaged data is restarted only to vote, so that its group keeps a quorum for the replacement.
+//! planner, which replaces it if possible. Restarts continue with backoff until then. A replica with damaged data is
+//! restarted only to vote, so that its group keeps a quorum for the replacement.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

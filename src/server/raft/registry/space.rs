@@ -1,5 +1,17 @@
-//! Keeps replication from filling a follower's disk, so that the follower can still apply a purge or a removal. See
-//! "Full disks" in `docs/internals/replication.md`.
+//! Keeps replication from filling a follower's disk, so that the follower can still apply a purge or a removal.
+//!
+//! Followers report a shortage in their heartbeat responses.
+//!
+//! | Free space of a follower | Effect |
+//! |---|---|
+//! | Below `storage.min_free` | The leader rejects publishes if the other responsive voters are not a quorum. |
+//! | Below half of it | The follower rejects entries that store messages, and the leader retains no log for it. |
+//!
+//! A full follower still votes, and accepts other entries and the catalog's log. Once it has rejected an entry, it
+//! receives later purges in a snapshot, which omits the purged messages.
+//!
+//! Publishes may be in flight when a quorum of disks fills up, and no purge can commit before them. A full follower
+//! therefore accepts a retried entry that is still uncommitted, down to an eighth of `storage.min_free`.
 
 use std::time::Duration;
 

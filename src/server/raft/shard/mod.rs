@@ -1,6 +1,16 @@
 //! The view of each shard that the upper layers read: positions, statistics and cached recent batches.
 //!
 //! Only the state machine writes to this view.
+//!
+//! Readers hold a `ShardHandle`. In a shard move, the handle passes from the old group's replica to the new one, so a
+//! reader at the tail is woken as usual. Three rules keep this correct:
+//!
+//! - A node has one handle per shard, in the `ShardDirectory`, and replicas do not cache handles. If a shard moved away
+//!   and back, a replica could otherwise update a stale handle, and readers would see the shard end at the seal.
+//! - The handle signals when a replica's data is deleted or replaced by a snapshot, and readers then resolve the shard
+//!   again. They would otherwise mistake missing messages for deleted ones.
+//! - A replica takes the shard's lock before it applies an entry. It stops if another group owns the shard although
+//!   this replica has not sealed it, because two groups would write to the same keys.
 
 mod consumer_statuses;
 pub(super) mod deletion_log;

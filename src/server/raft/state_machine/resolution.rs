@@ -8,6 +8,9 @@
 //! A rejection does not need the *absent* replicas, which have never been sent the entry. A promise includes withholding
 //! the entry from them, and they later [receive a blank entry](crate::transport::EntryGate) in its place. A replica that may
 //! have sent them the entry can never make that promise, so the others withdraw theirs.
+//!
+//! Only the entry's proposer starts a rejection, and only an operator starts a deletion, which overrides a rejection. A
+//! replica that has promised sends no snapshot either.
 
 use std::io;
 

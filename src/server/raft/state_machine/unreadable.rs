@@ -6,6 +6,9 @@
 //!
 //! If no replica can read the batch, a new entry is rejected, so that the group's other shards continue. An entry that is
 //! replayed may have been acknowledged, so it waits until an operator accepts the loss of the batch.
+//!
+//! The client of a rejected entry receives `DAMAGED`, or `GROUP_STOPPED` if a replica is offline. Similar proposals for
+//! the shard then fail early with `GROUP_STOPPED` for a short time.
 
 use std::io;
 use std::mem::{Discriminant, discriminant};

@@ -3,6 +3,9 @@
 //! Requests are sent without waiting for responses, up to a window, and responses are returned in order. Polling the
 //! responses also drives the sending, so a stream needs no task of its own. A request that only advances the commit
 //! index is held briefly, so that the next entries can carry the commit index instead.
+//!
+//! An idle follower therefore exposes a message slightly later than its leader. Heartbeats also carry the commit index,
+//! so a linearizable read on a follower rarely waits for a held request.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;

@@ -2,6 +2,13 @@
 //!
 //! A node that returns with a wiped, replaced or older disk has lost votes and acknowledgements that Raft relies on, so
 //! it is rejected.
+//!
+//! An incarnation counter alone cannot detect an old copy of a disk, because restarting the copy advances the counter.
+//! Each start therefore also draws a random number, and the handshake sends the last 64. Two cases remain undetected:
+//!
+//! - A copy that was taken after the last start that the peers saw, such as a snapshot of a running machine, has the
+//!   number of that start.
+//! - If a node starts more than 64 times without contacting a peer, that peer compares only the incarnation.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Verifies passwords with bounded CPU time. See `docs/internals/nats.md`.
+//! Verifies passwords with bounded CPU time. See "Passwords" in `docs/internals/design.md`.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash, RandomState};

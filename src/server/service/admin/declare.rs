@@ -2,6 +2,10 @@
 //!
 //! A cluster commits a claim on the name, and then asks the other clusters for their streams and claims. Of two
 //! concurrent declarations, at least one therefore sees the other's claim.
+//!
+//! If claims conflict, the cluster whose name sorts first keeps its claim, and the others withdraw theirs and ask
+//! again. The stored listing substitutes for the response of an unreachable cluster. No cluster acts as a coordinator,
+//! because its loss would affect all others.
 
 use std::sync::Arc;
 use std::time::Duration;

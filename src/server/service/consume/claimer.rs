@@ -3,6 +3,9 @@
 //! The claimer asks the shard's leader to assign it ranges of sequences, which is called a *claim*, and then reads the
 //! messages from any replica. It tells the leader which of those sequences do not match the consumer's filters or have
 //! been deleted.
+//!
+//! For offloaded messages, a session waits for the download for at most half of the ack wait. It then returns its claim
+//! as unused while the download continues, and claims nothing until the frame has arrived.
 
 mod page;
 mod waiting;

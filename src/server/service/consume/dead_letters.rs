@@ -2,6 +2,9 @@
 //!
 //! A dead letter is a message that reached `max_deliver` or that a client rejected. It stays in the stream, subject to
 //! normal retention, and its shard records that it is dead.
+//!
+//! A separate stream for dead letters would need a transaction across two Raft groups, and losing that stream would
+//! lose the dead letters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Consumer administration, and the server side of consumer sessions.
 //!
 //! The first shard of a stream is authoritative for its consumers. A change to a consumer is applied to the first
-//! shard, and then to the other shards. See `docs/internals/consumers.md`.
+//! shard, and then to the other shards. See `docs/internals/design.md`.
 
 mod admin;
 mod changes;

@@ -2,6 +2,10 @@
 //!
 //! The first shard is authoritative, so its losses would otherwise delete acks and messages in shards that have lost nothing.
 //! It therefore answers no query until it has that set. The other shards then adopt its consumers.
+//!
+//! If no shard has adopted the outcome of a promotion, the shard with the newest consumers of the former writer wins. A
+//! recovered mirror also collects its consumers before its feed imports any. It takes the newest local consumers and
+//! the newest ones of its origin separately.
 
 use futures_util::future::try_join_all;
 

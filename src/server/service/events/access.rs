@@ -1,4 +1,8 @@
 //! Decides which streams store advisories, and who may create such a stream.
+//!
+//! A closed cluster rejects every publish of an advisory, even from a link, so advisories are not forwarded to another
+//! region. A user who manages an advisory stream can still add arbitrary messages through a source, a subject transform
+//! or a restore.
 
 use std::sync::Arc;
 

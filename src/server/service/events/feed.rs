@@ -1,4 +1,11 @@
 //! Turns the log entries that this node has proposed into events. Each event occurs at most once in the cluster.
+//!
+//! Events are released once readers can see their entry. Followers and log replays produce none, so an entry has no
+//! events if its leader fails before applying it. The apply loop never waits for the queue of events.
+//!
+//! Republishing does not read the stream afterwards, because a bucket with a history of 1 or an interest stream may
+//! already have deleted the message. The state before the entry also gives the exact `Nats-Last-Sequence`, at the cost
+//! of one index lookup per subject.
 
 use std::fmt::Display;
 use std::sync::Arc;

@@ -1,4 +1,6 @@
-//! The sources of NATS advisories and republished messages. See `docs/internals/events.md`.
+//! The sources of NATS advisories and republished messages.
+//!
+//! Both are derived from log entries, so they do not depend on the protocol of the request.
 
 mod access;
 mod feed;

@@ -1,4 +1,7 @@
 //! A stream's `republish` setting: its validation, the rights that it needs, and the messages that it selects.
+//!
+//! A restore and `mirror create` check the caller's rights too. A mirror accepts later settings from its writer
+//! unchecked.
 
 use std::collections::HashMap;
 use std::fmt::Display;

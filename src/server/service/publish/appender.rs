@@ -2,6 +2,13 @@
 //!
 //! All callers on a node share one queue for each shard. A [`Producer`] turns the queue into batches, and keeps its
 //! order through retries. It runs in the publish loop of the shard's group.
+//!
+//! A producer for each connection would take one of the shard's limited producer slots, and would lose messages if a
+//! client closed right after publishing.
+//!
+//! A conditional message is a batch of its own, and a rejected batch is split until only the offending messages fail. A
+//! batch with an unknown outcome is resent unchanged. If that times out, the producer raises its epoch, which fences
+//! delayed copies.
 
 mod lookups;
 mod producer;

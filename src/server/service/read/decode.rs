@@ -1,6 +1,8 @@
 //! Decodes the batches of a session for clients that use only generated stubs.
 //!
 //! Batches stay encoded in the session's queue, and are decoded when the transport polls for the next response.
+//!
+//! A decoded read reports `caught_up` only once, so that a live message costs no read barrier.
 
 use super::message_of;
 use crate::broker::error::ReadError;

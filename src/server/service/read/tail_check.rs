@@ -1,5 +1,9 @@
 //! Checks with the shard leaders, through read barriers, that a reader at the end of its replica has really seen every
 //! acknowledged message. The check is repeated throughout the session.
+//!
+//! One barrier at the start of a session is not enough. A leader that is later paused, or a follower that is later
+//! partitioned, would mistake its own tail for the end of the shard. The barrier is therefore repeated before each
+//! `caught_up` frame, and with each heartbeat. One failed barrier is normal during an election.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,6 +2,8 @@
 //!
 //! Each node reports the shards that it leads, so the sum over all nodes covers every shard once. Values are read from
 //! the state that replicas already keep in memory, and only when a node is scraped. Nothing runs on the publish path.
+//!
+//! The label is named `stream_namespace`, because Kubernetes service discovery commonly sets `namespace`.
 
 mod ledger;
 mod sample;

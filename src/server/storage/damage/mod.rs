@@ -3,6 +3,12 @@
 //! A batch that cannot be read, whether it is corrupt or the read failed, is listed here until it is readable again or has
 //! been deleted. Unlike damage to the log or the index, it does not affect the rest of the store. The list is saved as a
 //! hint, so that a restarted node checks those batches first.
+//!
+//! These cases are not confined, and need a rebuild of the node unless the parity repairs them:
+//!
+//! - A corrupt table of the log or the index, and corrupt metadata in any table.
+//! - A table that is missing or truncated, or that returns an I/O error.
+//! - A corrupt payload that is read as the body of a log entry, before that entry is purged.
 
 pub(super) mod copies;
 pub(super) mod parity;

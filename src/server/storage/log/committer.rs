@@ -9,6 +9,12 @@
 //!
 //! The committer normally runs on its own thread. On a fast disk, a single small append is committed inline by its
 //! caller.
+//!
+//! An inline commit saves two context switches. A spinning committer thread would save them too, but would take CPU
+//! time from clients. Callers encode and checksum their own entries, so that several groups do that work in parallel.
+//!
+//! A failed write or fsync is never retried, because Linux marks the affected pages clean and a second fsync would
+//! falsely succeed. Only RocksDB's own flushes and compactions are retried, after they have run out of space.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

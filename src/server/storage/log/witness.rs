@@ -11,6 +11,10 @@
 //!
 //! Writes alternate between two 64-byte slots at offsets 0 and 4096. Slot layout, little endian: magic "MSWITNES" (8),
 //! version (1), zero (3), CRC of the other bytes (4), store ID (16), write number (8), digest (8), zero (16).
+//!
+//! After a power failure, the witness can be as old as the kernel's writeback interval, which is 30 seconds by default.
+//! Suppose that the disk also loses a newer entry. The cluster then loses that entry if only one other node had it, and
+//! a leader is elected without that node.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;

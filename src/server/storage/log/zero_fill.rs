@@ -2,6 +2,9 @@
 //!
 //! RocksDB writes at its own file offset, and the zeros are appended through a second descriptor. They therefore never
 //! overwrite a record, even if RocksDB has just switched to another file. Readers of a WAL must ignore trailing zeros.
+//!
+//! The scrubber and the parity end at the last record, and the next start truncates the zeros. If the disk loses the
+//! last writes, the scrubber therefore detects that only after the next write.
 
 use std::fs::File;
 use std::io::{self, Write as _};

@@ -8,6 +8,16 @@
 //!    file is reclaimed.
 //! 3. A pointer is resolved only by a [`PayloadReader`] that was created before the pointer was read. A reclaimed file is
 //!    unlinked after all readers that could have seen a pointer to it are dropped.
+//!
+//! A closed file never changes, each start of the node begins a new file, and names are never reused. The files are
+//! local to a node: replication, snapshots and backups carry the bytes instead of pointers.
+//!
+//! | Rejected alternative | Reason |
+//! |---|---|
+//! | One RocksDB for log and state | The WAL and the flush still write each byte twice. |
+//! | RocksDB's direct blob writes | RocksDB 11.8 does not recover active blob files from the WAL. |
+//! | Ingesting table files | Each commit would fsync the manifest, and sequences are assigned only later. |
+//! | Keeping WAL files as payload files | Most memory copies would remain, and the WAL format would be permanent. |
 
 pub(super) mod file;
 mod reader;

@@ -4,6 +4,10 @@
 //! also selects the emptiest files. The estimates only guide this selection. Each selected file is then *evacuated*:
 //! every log entry and batch that still points to it is rewritten into RocksDB. The file is unlinked after `state/` has
 //! been flushed and all earlier readers have finished.
+//!
+//! Each rewrite of a batch locks out other writers and checks the pointer again, so it cannot restore a batch that was
+//! erased or dropped in the meantime. With mixed retention, the surviving batches are written a second time, and then
+//! belong to blob files. Nothing is rewritten during a snapshot export.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};

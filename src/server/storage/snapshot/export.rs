@@ -4,6 +4,9 @@
 //! Values keep their version and CRC header, and both sender and receiver verify the CRC, so corruption is never
 //! propagated. The index is exported before the batches, each in key order. Records that retention has removed are
 //! omitted. Pointers to payload files are resolved, so the export does not depend on where a replica keeps its batches.
+//!
+//! A marker takes the place of a corrupt batch, so that a lagging replica can restore the quorum before the batch is
+//! repaired. A stored marker is not passed on, because a marker from a damaged table can stand for several batches.
 
 use std::collections::BTreeMap;
 

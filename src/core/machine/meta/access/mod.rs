@@ -1,6 +1,16 @@
 //! The access rules in the catalog: the access mode, users, roles and namespace quotas.
 //!
 //! The catalog only stores the rules and keeps them consistent. The `service` layer enforces them.
+//!
+//! | Rule | Reason |
+//! |---|---|
+//! | A key ID or certificate name belongs to one user. | Authentication is one lookup. |
+//! | A role cannot be deleted while a user has it. | A later role with the same name would apply to that user. |
+//! | Only an administrator can close a cluster, and a closed cluster keeps one. | The operator would be locked out. |
+//! | The catalog enforces the stream quota. | Concurrent requests on different nodes cannot exceed it. |
+//!
+//! The stream quota applies when a stream or mirror is created or restored, and removed streams do not count. The keys
+//! of the last administrator can still expire, which requires a recovery key.
 
 mod account;
 mod carried;

@@ -2,6 +2,12 @@
 //!
 //! An event is queued by the log entry that makes the change, so no change is committed without its event, even while
 //! the audit stream has no quorum. The catalog leader copies events to the stream and then trims the queue.
+//!
+//! | Queued events | Effect |
+//! |---|---|
+//! | 5,000 | Events without a caller are rejected. Anyone can cause denials, so their counts must not fill the queue. |
+//! | 10,000 | Changes fail with `AUDIT_BACKLOG`, unless they only revoke access or a recovery may need them. |
+//! | 11,000 | The events of exempt changes are dropped. The next trim queues `audit.overflow` with their number. |
 
 mod describe;
 mod stream;

@@ -1,4 +1,8 @@
 //! Creates the streams of the system namespace, and protects them from other commands.
+//!
+//! The protection applies to every caller. An update of the audit stream may change only its description, metadata,
+//! replicas and placement, or raise its maximum age. The stream can be removed after it has permanently lost its
+//! quorum, because the queue of events could otherwise never drain.
 
 use crate::machine::meta::cluster::ClusterState;
 use crate::machine::meta::commit::{Applied, Commit};

@@ -1,5 +1,8 @@
 //! Resolves the conflicts between a mirror's local consumers and those of its origin, so that a promoted shard deletes no
 //! message that the origin retains for a consumer. An *original* is a consumer of the origin whose name a local one has.
+//!
+//! The original does not always win at a promotion, because the clients of the local consumer would then skip the
+//! messages that only the original had processed.
 
 use std::collections::BTreeMap;
 

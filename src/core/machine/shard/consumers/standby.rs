@@ -1,5 +1,17 @@
 //! Imports consumers from another cluster or from a backup. They are *standby* consumers, which serve no clients, until
 //! the shard accepts publishes.
+//!
+//! A standby consumer does not expire, and causes no deletions. If `consumers_follow` is set, the log entry that stops
+//! a writer's publishes also puts its consumers on standby, so no ack is confirmed after that entry.
+//!
+//! Shards import independently, so after a forced promotion they can disagree about a recent change. Every other shard
+//! then waits for the first shard's consumers. In an interest stream, it also waits after a planned or aborted
+//! promotion, because a creation can reach only the first shard before the seal. A waiting shard delivers nothing,
+//! because outdated filters would skip messages, and is not reported as empty.
+//!
+//! While it waits, an interest stream deletes nothing for its consumers. A work queue deletes no inherited job, because
+//! the job may have only the ack of a local consumer that the first shard has removed. The size limits of both are
+//! suspended.
 
 use std::collections::HashSet;
 

@@ -2,6 +2,15 @@
 //!
 //! The messages that arrived as deleted after the last complete state may never get their replacements. A retry of such a
 //! message must not be acknowledged as a duplicate, here or in any later copy.
+//!
+//! The sequences since the last complete state are the shard's *lost backlog*, which feeds and backups carry to all
+//! later copies.
+//!
+//! | Retry | Result |
+//! |---|---|
+//! | The ID of a deleted message among the examined sequences | The ID is forgotten, so the message is stored. |
+//! | Such an ID in a counter, whose total may include the message | It fails with an unknown outcome. |
+//! | Any older ID, or a producer's batch with a deleted message | It fails with an unknown outcome. |
 
 use std::ops::Range;
 

@@ -1,6 +1,13 @@
 //! Counter streams, in which each message adds to a total kept per subject.
 //!
 //! A message is stored with the new total as its payload, so the last message of a subject holds the current total.
+//!
+//! Duplicates are detected before anything is added. The digest that identifies a retry is that of the batch as the
+//! producer sent it.
+//!
+//! If the leader computed the totals before proposing, most batches would conflict and be retried under load. Separate
+//! records for the totals would be faster when many old totals are in large batches, but would add a record type to
+//! snapshots, shard moves and digests.
 
 use std::collections::HashMap;
 

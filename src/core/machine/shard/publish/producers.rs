@@ -2,6 +2,11 @@
 //!
 //! A retried batch gets the original response, provided that its bytes are identical. A different batch with the same
 //! producer sequence is rejected.
+//!
+//! The sequence alone is not enough, because a producer can restart and ask for its last sequence while a batch is
+//! still in flight. Its next batch would reuse that batch's sequence, and be acknowledged as a duplicate without being
+//! stored. Waiting does not help, because the batch may be queued on an unreachable node. Each response is therefore
+//! stored with a 64-bit XXH3 digest of its batch.
 
 mod records;
 mod stored;

@@ -1,6 +1,10 @@
 //! Rollups: messages that replace the earlier messages of their subject or of the whole shard.
 //!
 //! The earlier messages are deleted in the log entry that stores the rollup, so readers see both changes atomically.
+//!
+//! A rollup is not spread over several entries, because every read, count and mirror would have to allow for the
+//! pending deletion. The number of messages that one batch may replace is limited instead. Mirrors ignore the header,
+//! and receive the deletions after the new message.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;

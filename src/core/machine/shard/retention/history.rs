@@ -1,6 +1,9 @@
 //! Deletes the messages that exceed a lowered `max_per_subject`. In a large shard, this takes several log entries.
 //!
 //! Until then, a subject can have any number of *excess* messages before its newest `max_per_subject`.
+//!
+//! TTLs do not expire during the scan, because that could reveal an older value. A mirror postpones the scan until its
+//! promotion. A restored shard always scans, because the backup may have been taken during a scan.
 
 use std::collections::HashMap;
 

@@ -2,6 +2,10 @@
 //!
 //! A timer index orders messages by TTL deadline, and expiry commands delete the messages that are due. When the last
 //! message of a subject expires, the shard can store a delete marker in its place.
+//!
+//! The entry that deletes the value also stores its marker, so readers see both changes together. Expiry by each
+//! replica's own clock would make the replicas diverge. If readers merely skipped expired messages, those would still
+//! occupy their space, their key and their subject's last sequence.
 
 use prost::Message as _;
 

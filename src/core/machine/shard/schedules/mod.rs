@@ -2,6 +2,17 @@
 //!
 //! A scheduled message is stored like any other and listed in a timer index. When it is due, an expiry log entry
 //! appends a copy as a new message and deletes the original, unless the schedule repeats.
+//!
+//! Both changes are in one entry, so snapshots, shard moves and elections need no extra state.
+//!
+//! - The copy goes to the same shard. Another shard would need a second entry, and a way to tell after a crash whether
+//!   that entry was written.
+//! - Consumers skip the original. Otherwise a worker would immediately receive and delete each job.
+//! - One entry delivers many messages, because an entry per message would not scale to thousands of due messages. An
+//!   ordinary producer would be unreliable, because producers expire and a full stream would reject the copy.
+//! - Each frame of a feed states up to which time the origin has delivered its repeating schedules, so that a promotion
+//!   neither repeats a delivery nor skips an overdue one. A mirror indexes scheduled messages even before it learns
+//!   that the stream allows them.
 
 mod delivery;
 mod names;

@@ -3,6 +3,14 @@
 //! Only the oldest batches are ever dropped, so a single retained message keeps all later batches on disk. A batch with
 //! few remaining messages is therefore rewritten without the content of the deleted ones. From feature level 3, a batch
 //! with no remaining messages shrinks to a small stub.
+//!
+//! The result is an ordinary batch, so readers and mirrors need no special handling. Surviving records keep their bytes
+//! and checksums, and each deleted record shrinks to 11 bytes. Every replica rewrites the batch in the same log entry
+//! and without a compression library, so their bytes are identical.
+//!
+//! Batches in the middle of a shard are never dropped, because trims and reads rely on every sequence above the floor
+//! having a batch. Stubs are not merged either, although each costs about 150 bytes. Mirrors and readers identify
+//! deletions by the original batch's first sequence, so merging would need a protocol change.
 
 use bytes::Bytes;
 

@@ -1,4 +1,16 @@
 //! Replaces batches with [outlines](outline), and back. Holes and the subject index keep referring to the original batches.
+//!
+//! The state machine reads skeletons in place of batches, so all deletions have their usual results, and need no
+//! coordination with an upload. A frame whose first batch was trimmed during the upload stays local.
+//!
+//! `Rewrite` replaces outlines with others that have the same sequences and skeletons, and `Recall` replaces the last
+//! outlines with their batches. Each of these commands must have the shard's next generation. At most one of several
+//! competing segments is therefore adopted, and the others are provably unused. A `Recall` without batches only
+//! invalidates the pending uploads.
+//!
+//! There is one change to a skeleton. Releases without cluster version 7 padded tombstones, so compaction by key took
+//! them for values. A sweep rewrites each such object once, and that command moves the scan for expired tombstones
+//! back.
 
 use bytes::Bytes;
 

@@ -3,6 +3,8 @@
 //! The shards of a Raft group share one apply loop, so a slow log entry delays unrelated streams. Bytes are a poor
 //! measure of that time: a megabyte can hold one message, or 50,000 keys that each need an index lookup. The estimate
 //! only decides how batches are grouped into log entries, and never affects what is stored.
+//!
+//! The limits apply per shard, so the delays from several busy shards in one group add up.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;

@@ -1,4 +1,15 @@
 //! The tasks that deliver the messages of consumers, and the node's registry of them.
+//!
+//! | Kind | Runs on | State |
+//! |---|---|---|
+//! | Pull | The client's node | A native consumer |
+//! | Push | The shard's leader | A native consumer |
+//! | Ordered | The client's node | An `OrderedReader` in memory |
+//!
+//! A push consumer sends over the bus, so a client that reconnects needs only its `SUB`.
+//!
+//! A consumer whose start is beyond the end of the stream starts at the tail, because checkpoints cannot hold a later
+//! position. Its task skips the remaining sequences without reading them.
 
 mod pull;
 mod push;

@@ -1,4 +1,4 @@
-//! Sends advisories and republished messages to subscribers and streams. See `docs/internals/events.md`.
+//! Sends advisories and republished messages to subscribers and streams.
 
 mod advisory;
 mod queues;

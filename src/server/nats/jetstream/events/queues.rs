@@ -1,4 +1,7 @@
 //! Moves advisories from the replicated queues of the shards that this node leads to the streams that store them.
+//!
+//! Every node derives the same message IDs, so the stream discards a new leader's repetitions within its duplicate
+//! window. A stream that is full, unavailable or a mirror is retried, and delays the shard's later advisories.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! Sends the copy of a stored message to core subscribers, and to the stream that has the copy's subject.
+//!
+//! A copy is not stored in a stream that one of its `Nats-Stream` headers names, which ends cycles through several
+//! streams.
 
 use bytes::Bytes;
 

@@ -1,7 +1,17 @@
-//! JetStream across linked clusters. See `docs/internals/nats.md`.
+//! JetStream across linked clusters.
 //!
 //! A connection's [`Router`] passes the operations that may belong to another cluster to its [`Forwarder`], whose task
 //! sends them through tunnels. The other cluster executes them in an ordinary [`Session`](super::Session).
+//!
+//! - **Order.** The forwarder keeps each publish until its outcome arrives. A cluster that is not the writer redirects
+//!   the publish, and all later ones until the sender has none in flight. The sender then resends them in order.
+//! - **Acks** return to the cluster that delivered the message. Acks from another connection are routed by the stream's
+//!   name.
+//! - **Pull requests** follow a failover. The old writer returns each request to its forwarder, which requests the
+//!   remaining batch, bytes and expiry from the new writer as the same user.
+//! - **Pull requests that cannot be rerouted** end with status 408 and their unused counts, so that the client pulls
+//!   again. nats-py 2.17 does so only after its fetch has timed out. This applies to a lost tunnel, ordered consumers
+//!   and `+NXT` acks.
 
 mod call;
 mod failover;

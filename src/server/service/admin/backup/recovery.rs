@@ -1,4 +1,8 @@
 //! Converts the segments of a stored shard to pieces. It performs no I/O.
+//!
+//! The segments that the swept state shows to be unused are skipped, and the deletions of that state are applied. A gap
+//! that neither the state nor an intact segment explains is reported as lost. The restored shard gets the swept source
+//! positions only if it reaches the swept tail.
 
 use std::ops::Range;
 

@@ -1,4 +1,8 @@
 //! Compares the plan of a recovery with the mirrors and the tier, which can have messages that no survivor has.
+//!
+//! Neither comparison needs a local quorum. A stream that another cluster has taken over is not compared, because that
+//! promotion outranks the recovery. The command decides before the first step, so a copy that becomes unreachable later
+//! cannot interrupt a recovery.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,12 @@
 //! Claims that wait at the leader, so that they share the replication round of the next publish.
+//!
+//! A waiting claim holds no read memory, and the time that it has waited at the current leader does not count against
+//! the ack wait. After it withdraws a claim, the node still awaits the response, and releases the messages that it
+//! cannot send. If the node becomes unreachable instead, its claim can receive one batch, which is redelivered after
+//! the ack wait.
+//!
+//! In a stream with several shards, the node polls instead, because a waiting claim would hold credit that another
+//! shard needs.
 
 use std::time::Duration;
 

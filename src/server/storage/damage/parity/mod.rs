@@ -1,8 +1,12 @@
 //! Repairs a damaged page of the databases' own files from parity, without another replica.
 //!
 //! All replicas of a node share these files, so damage to one of them would otherwise affect the whole node. The
-//! directory `parity/` has a file of [stripe records](stripe) for each of them. It is only an aid: it is not fsynced, it
-//! lags by about a second, and it is recreated if it is missing. See `docs/internals/storage.md`.
+//! directory `parity/` has a file of [stripe records](stripe) for each of them. It is only an aid: it is not fsynced,
+//! it lags by about a second, and it is recreated if it is missing.
+//!
+//! Parity takes 1.7% of the size of the protected files, and restores any one page in each stripe. Blob and payload
+//! files have none, because their damage is confined to batches. A table is repaired when the scrubber or an error
+//! names it, and all other files are repaired at startup.
 
 mod stripe;
 

@@ -8,6 +8,10 @@
 //! 3. The records of those blocks that pass their own CRC are written again. Retained sequences that are left without a
 //!    batch get a [marker](markers).
 //! 4. `state/` is flushed, and both files are deleted. After a crash, steps 2 to 4 are repeated from the copy.
+//!
+//! A salvage needs free space for the copy of the table. Keys are prefix-compressed, so one damaged key or length can
+//! cost up to 16 batches. The search for missing batches can read whole shards. A blob file that the block referred to
+//! stays on disk until all older blob files are deleted.
 
 mod file;
 mod markers;

@@ -5,6 +5,9 @@
 //!
 //! Embedding a record leaves an outdated separate record in place, because deleting that would cost a write. The
 //! embedded record takes precedence.
+//!
+//! The shard's record could instead be rebuilt from the batches at startup, but a damaged batch would then prevent its
+//! shard from loading.
 
 use std::collections::VecDeque;
 
