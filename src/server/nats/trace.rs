@@ -1,4 +1,6 @@
 //! Message tracing, as used by `nats trace`. The client's node reports the first hop of a message.
+//!
+//! A trace lists every member of a queue group.
 
 use std::sync::LazyLock;
 use std::time::SystemTime;

@@ -2,6 +2,9 @@
 //!
 //! A schedule is stored with its NATS headers, their native equivalents, and [`SCHEDULER`]. The shard removes only the
 //! native headers from each copy, so the headers that a client must not see are hidden when a message is read.
+//!
+//! Consumers and batched range gets skip the schedule itself. It replaces an earlier schedule, but has no `Nats-Rollup`
+//! header.
 
 use super::value;
 use crate::model::instruction::{TTL, span_us};

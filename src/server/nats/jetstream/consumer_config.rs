@@ -1,4 +1,12 @@
 //! Maps JetStream's consumer configuration to and from a [`v1::ConsumerSpec`].
+//!
+//! Waits below 1 ms count as 1 ms, and more than 2 KiB of filters are returned sorted. `opt_start_time` is rounded down
+//! to microseconds, except that 1 ns after a message's time excludes that message. If `opt_start_seq` is beyond the
+//! end, a gRPC client also receives the messages between the consumer's creation and that sequence.
+//!
+//! Unlike nats-server, this accepts overlapping filters (unless the request is `pedantic`), more backoff steps than
+//! `max_deliver`, rate limits on pull consumers, `last_per_subject` without a filter, and edits of `max_waiting`,
+//! `replay_policy`, `mem_storage`, heartbeats and flow control.
 
 mod checks;
 

@@ -1,4 +1,8 @@
 //! The stream requests of the JetStream API.
+//!
+//! Unlike in nats-server, an update that omits `first_seq`, `allow_msg_counter` or `allow_msg_schedules` keeps the
+//! setting. A lowered `max_msgs_per_subject` can finish deleting in the background. A stream's info omits `deleted`
+//! above 100,000 sequences or 16 MiB.
 
 mod leaders;
 mod origins;

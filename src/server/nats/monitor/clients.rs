@@ -1,4 +1,8 @@
 //! Reports on client connections, their subscriptions and their accounts.
+//!
+//! The reports omit closed connections, round-trip times and the statistics of a subscription cache. `/connz` accepts
+//! `offset`, `limit`, `cid`, `sort`, `subs`, `auth`, `acc`, `user` and `filter_subject`. `/subsz` accepts `subs`,
+//! `acc`, `test`, `offset` and `limit`. `/accountz` and `/accstatz` accept `acc` and `unused`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

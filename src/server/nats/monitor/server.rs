@@ -1,4 +1,7 @@
 //! Reports on the node and its links.
+//!
+//! A request for `/varz` refreshes the cluster's JetStream totals at most every 5 s, and returns the previous totals if
+//! that takes over 200 ms.
 
 use std::collections::HashMap;
 use std::sync::Arc;

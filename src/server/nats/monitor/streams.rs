@@ -1,4 +1,6 @@
 //! Reports on JetStream. They cover the whole cluster, because every node serves all streams.
+//!
+//! `/jsz` accepts `accounts`, `streams`, `consumers`, `acc`, `raft`, `stream-leader-only`, `offset` and `limit`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

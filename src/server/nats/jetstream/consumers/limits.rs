@@ -1,4 +1,7 @@
 //! Enforces a stream's `max_consumers` and `consumer_limits`.
+//!
+//! Only NATS requests are checked. Simultaneous creations on different nodes can exceed `max_consumers`, and an ordered
+//! consumer counts only on its own node.
 
 use tokio::sync::{Mutex, MutexGuard};
 use xxhash_rust::xxh3::xxh3_64;

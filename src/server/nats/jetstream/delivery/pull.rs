@@ -1,4 +1,10 @@
 //! A waiting pull request.
+//!
+//! `max_waiting` applies to each node, credential, priority and overflow threshold. A pull with an outdated pin ID, or
+//! without a group, fails immediately.
+//!
+//! The ack subject counts towards `max_bytes`. It is about 25 bytes longer than in nats-server, so fewer messages may
+//! fit, and the first message may exceed the limit by those bytes.
 
 use std::time::Duration;
 

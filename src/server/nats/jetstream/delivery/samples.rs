@@ -2,6 +2,8 @@
 //!
 //! The node that delivers a sampled message records the time. Any node can commit the ack, and then announces it to all
 //! nodes. Both select the same messages by a hash of the sequence.
+//!
+//! Only NATS acks are sampled. A node remembers at least 32,768 sampled deliveries, until it restarts.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

@@ -1,4 +1,10 @@
 //! The subjects and bodies of JetStream's advisories.
+//!
+//! Consumer edits, ordered consumers and the consumers of a deleted stream produce no advisory. `consumer_seq` in
+//! `MSG_TERMINATED` is 0. Streams with several shards add `shard`, and stored advisories have a `Nats-Msg-Id`.
+//!
+//! The expiry of a message's last ack wait is announced at the consumer's next pull or ack. With `max_deliver` 1, no
+//! pull is needed, unless the consumer has a filter or its leader has changed.
 
 use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_128;

@@ -1,4 +1,8 @@
 //! Direct gets that return several messages, followed by an end-of-batch status.
+//!
+//! A batch ends after 64 MiB or 10 s. `Nats-Num-Pending` can be too high, but is exact at 0. `multi_last` returns the
+//! newer value of a key that is replaced during the request. `up_to_seq` and `up_to_time` require `multi_last`, which
+//! rejects `start_time`.
 
 use std::collections::VecDeque;
 use std::time::Duration;

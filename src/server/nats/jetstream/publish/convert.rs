@@ -1,4 +1,8 @@
 //! Validates the NATS headers of a publish, and translates them to native conditions and headers.
+//!
+//! Unlike in nats-server, `Nats-Expected-Last-Msg-Id` fails if the stream's last message has been deleted, and its
+//! error omits the actual ID. In a counter stream that was created over gRPC, only increments published with
+//! `Nats-Incr` are read as JSON. After a leader change, an ack omits `val` if its message is already replaced.
 
 use super::{PublishReceipt, atomic};
 use crate::headers::schedule::{self, NEXT, PATTERN, SCHEDULER};

@@ -1,6 +1,9 @@
 //! Fast batches: ordinary messages with one ack for every N of them.
 //!
 //! Each batch has a task with one append in flight, so nothing is stored after a failure that ends the batch.
+//!
+//! A fast batch works only in the region that writes the stream, and ends with its connection. The connection's other
+//! publishes can overtake its unacknowledged messages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;

@@ -1,5 +1,8 @@
 //! The bounded queue between a connection and the task that forwards its operations. The task runs only while it has
 //! work.
+//!
+//! From half of the limit of the connection or the node, the node pauses reading from the publisher. If the other
+//! region is frozen, it pauses only once, for 1 s.
 
 use std::collections::HashMap;
 use std::sync::Arc;

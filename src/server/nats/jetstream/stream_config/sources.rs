@@ -1,4 +1,11 @@
 //! Maps JetStream's sources, mirrors and subject transforms to native sources and transforms.
+//!
+//! A start time scans the source from its beginning. A start sequence does not apply to a source that was recreated
+//! after copying began. `lag` includes messages that the filter will skip. `active` is near 0 while connected, and
+//! otherwise -1. `mirror_direct` is reported, but the origin serves its own direct gets.
+//!
+//! Sourced messages have the header `mainstem-via`, and mirrors keep `Nats-Batch-*` headers. After a failover,
+//! `external` names the former region, and a creation or an update can still send the original form.
 
 use serde::{Deserialize, Serialize};
 
