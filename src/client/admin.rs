@@ -86,6 +86,10 @@ impl Client {
     /// Like [`create_stream`](Self::create_stream), but applies the settings that have changed since the last call,
     /// and keeps an operator's other edits. Fails if that needs a setting that cannot be edited, or deletes messages, or if
     /// an operator has removed the subjects.
+    ///
+    /// An edit needs the grant `manage`. New subjects and metadata are added to the existing ones, and a stream that has
+    /// gained shards still matches. The call fails at a mirror if it needs a change, and while it declares a setting
+    /// that a restore has disabled. A stream from before cluster version 7 keeps its settings at the first call.
     pub async fn ensure_stream(&self, spec: v1::StreamSpec) -> Result<(v1::Stream, bool), ClientError> {
         self.declare_stream(spec, true).await
     }

@@ -12,6 +12,9 @@ use crate::{ClientConfig, ClientError, PublisherBuilder, ReaderBuilder, proto};
 /// which the client discovers from the first node that responds (see [`ClientConfig::learn_nodes`]). Once a response
 /// has identified the leader of a stream, publishes go directly to that node.
 ///
+/// At the user's session quota, opening a session fails with `QUOTA_EXCEEDED` within about 2 seconds, and a session that
+/// is reconnecting keeps trying for its `retry_for`. A rate quota delays a session without an error.
+///
 /// ```no_run
 /// use mainstem_client::{Client, ClientError};
 ///

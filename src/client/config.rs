@@ -48,7 +48,12 @@ static SYSTEM_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
 /// ```
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
-    /// The `host:port` addresses of one or more nodes, tried in order.
+    /// The `host:port` addresses of one or more nodes, tried in order. An `https://` address enables TLS.
+    ///
+    /// The nodes can be in several regions. The client changes nodes only after a failure, and skips a node unless its
+    /// cluster has served the client before or is linked to one that has. Once the key has been accepted, the client
+    /// skips the nodes that reject it. An open session checks the stream's ID, but a new session or a single call uses
+    /// whichever stream of that name the node has.
     pub addresses: Vec<String>,
     /// Whether to discover the other nodes of the cluster and use their advertised addresses. Defaults to `true`.
     pub learn_nodes: bool,

@@ -230,6 +230,10 @@ impl ClientError {
 
     /// Returns whether the server rejected the client's credential, or the user lacks a grant. The client never retries
     /// such an error.
+    ///
+    /// A revocation also ends open sessions. A publisher's unacknowledged batches fail with `MayHaveHappened`, and its
+    /// unsent messages with `CannotWork`. A reader or a watch first returns the messages that have arrived. A consumer's
+    /// prefetched messages are redelivered to other clients, and a lock is lost at its next renewal.
     pub fn is_access_denied(&self) -> bool {
         matches!(self.code, Code::Unauthenticated | Code::PermissionDenied)
     }

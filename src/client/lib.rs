@@ -23,6 +23,8 @@
 //!
 //! Types can gain fields and variants in a later release. Create protocol messages with [`message!`], and give each
 //! `match` a wildcard arm. Items hidden from this documentation are shared with the server and may change in any version.
+//!
+//! A program that depends on the `mainstem` server crate gets the same API as `mainstem::client`.
 
 // A match on a protocol enum needs a wildcard arm, which is unreachable if another crate enables the protocol's feature
 // `unstable-exhaustive-types`.

@@ -47,6 +47,9 @@ func (e *TruncatedError) Error() string {
 
 // Tail passes a stream's messages to handle, and resumes after a failure without a gap or a duplicate.
 // It returns the first error of handle, a [*TruncatedError], a permanent [*Error], or the error of ctx.
+//
+// A forced failover can invalidate a cursor. After [ErrPositionLost], set Since to a time before the last messages that
+// you processed.
 func (c *Client) Tail(ctx context.Context, stream string, options TailOptions, handle func(Page) error) error {
 	request := &pb.TailRequest{Namespace: c.config.Namespace, Stream: stream, Filters: options.Filters, StopAtTail: options.StopAtEnd}
 	if len(options.Cursor) > 0 {

@@ -83,7 +83,8 @@ pub enum ReadEvent {
 /// Reads the messages of one stream, in order within each shard. The server stores no position for a reader.
 ///
 /// If the connection breaks, the reader resumes after the last batch that it returned, without gaps or duplicates. The
-/// checksums of every batch are verified.
+/// checksums of every batch are verified. If a forced promotion loses messages that the reader has read, it fails with
+/// `STREAM_REPLACED` or `STREAM_REMOVED`.
 ///
 /// ```no_run
 /// use mainstem_client::{Client, ClientError, Start};

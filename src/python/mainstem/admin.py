@@ -47,7 +47,10 @@ class StreamSettings(TypedDict, total=False):
 
     description: str
     subjects: str | Iterable[str]
-    """The subject filters of the stream, as a list or separated by commas. Default: its name and `NAME.>`."""
+    r"""The subject filters of the stream, as a list or separated by commas. Default: its name and `NAME.>`.
+
+    In text, `\,` is a literal comma.
+    """
     max_age: Span | None
     max_bytes: int | None
     """The size limit of each shard."""
@@ -381,7 +384,10 @@ class ConsumerSettings(TypedDict, total=False):
     ack_wait: Span
     """A message that is not acknowledged within this time is redelivered. Default: 30 seconds."""
     backoff: str | Iterable[Span]
-    """The ack wait and the default `nak` delay of each attempt. The last value applies to all further attempts."""
+    """The delay after each failed attempt, as a list or separated by commas. The last value repeats.
+
+    A value above `ack_wait` is also that attempt's ack wait.
+    """
     max_deliver: int | None
     """A message becomes a dead letter after this many failed deliveries. Default: no limit."""
     max_ack_pending: int

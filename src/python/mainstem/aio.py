@@ -349,6 +349,11 @@ class Client(Live):
         """Like `create_stream`, but applies the settings that have changed since the last call, and keeps other edits.
 
         Fails if that needs a fixed setting or deletes messages, or if an operator has removed the subjects.
+
+        An edit needs the grant `manage`. New subjects and metadata are added to the existing ones, and a stream that
+        has gained shards still matches. The call fails at a mirror if it needs a change, and while it declares a
+        setting that a restore has disabled. A stream from before cluster version 7 keeps its settings at the first
+        call.
         """
         spec, _ = stream_spec(self._namespace, name, settings)
         request = admin.CreateStreamRequest(spec=spec, request_id=_request_id())

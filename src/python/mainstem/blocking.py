@@ -128,6 +128,10 @@ class Publisher(Live):
 
     Batches are sent without waiting for earlier acks, and each shard stores its messages in order. After a connection
     failure, unacknowledged batches are resent and deduplicated by the server.
+
+    A publisher that is still open when its client closes, or when the program exits, logs a warning and gets a few
+    seconds to finish. If the server has lost the producer's state, after a long outage or a forced promotion,
+    unacknowledged messages fail with `PRODUCER_FORGOTTEN`, and their outcome is unknown.
     """
 
     def __init__(self, publisher: aio.Publisher) -> None:
@@ -316,7 +320,7 @@ class Reader(_Sequential[StoredMessage]):
     """Iterates over the messages of a stream, in order within each shard. Created by `Client.read`.
 
     If messages were deleted before the reader reached them, it raises `Truncated` once. The next call continues after
-    the gap.
+    the gap. If a forced promotion loses messages that the reader has read, it fails with `BAD_CURSOR`.
     """
 
     _aio: aio.Reader
@@ -328,7 +332,12 @@ class Reader(_Sequential[StoredMessage]):
 
 
 class Watch(_Sequential[Entry]):
-    """Iterates over the values and changes of a bucket. Created by `Bucket.watch`."""
+    """Iterates over the values and changes of a bucket. Created by `Bucket.watch`.
+
+    The entry of a deleted key has the value None. If the watch may have missed a deletion, it reloads the values, and
+    reports the missing keys with revision 0. With `from_now` or `history`, it fails with `BAD_CURSOR` if a forced
+    promotion loses changes that it has delivered.
+    """
 
 
 class Output(Live):
@@ -346,6 +355,10 @@ class Consumer(Live):
 
     Iteration, `next` and `subscribe` keep a session open, on which messages arrive as they are stored. `fetch` requests
     a batch without a session.
+
+    Prefetched messages are released, without using up an attempt, if their ack wait is about to expire, the node shuts
+    down, or the consumer is paused or changed. If the stream's region is lost, a session logs a warning and waits for a
+    promotion, but `fetch` fails after the client's `retry_for`.
     """
 
     def __init__(self, inner: aio.Consumer[Any]) -> None:

@@ -333,7 +333,12 @@ class Bucket:
 
 
 class Watch(Sequential[Entry]):
-    """Iterates over the values and changes of a bucket. Created by `Bucket.watch`."""
+    """Iterates over the values and changes of a bucket. Created by `Bucket.watch`.
+
+    The entry of a deleted key has the value None. If the watch may have missed a deletion, it reloads the values, and
+    reports the missing keys with revision 0. With `from_now` or `history`, it fails with `BAD_CURSOR` if a forced
+    promotion loses changes that it has delivered.
+    """
 
     def __init__(
         self, bucket: Bucket, subjects: str, *, from_now: bool = False, history: bool = False, follow: bool = True

@@ -43,7 +43,17 @@ class ConnectionState(str, Enum):
 
 
 class ClientSettings(TypedDict, total=False):
-    """The connection settings of a client."""
+    """The connection settings of a client.
+
+    The servers can be in several regions. The client changes servers only after a failure, and skips a server unless
+    its cluster has served the client before or is linked to one that has. Once the key has been accepted, the client
+    skips the servers that reject it. An open session checks the stream's ID, but a new session or a single call uses
+    whichever stream of that name the server has.
+
+    At a session quota, a new publisher, reader, watch or consumer raises `QUOTA_EXCEEDED` after about a second, and one
+    that is reconnecting retries for its `retry_for`. At a rate quota, single calls are retried for `retry_for`, and a
+    publisher logs a warning after 10 seconds without an ack. A publish to a full namespace is not retried.
+    """
 
     namespace: str
     """The namespace of every stream that the client names. Default: `default`."""
@@ -63,7 +73,7 @@ class ClientSettings(TypedDict, total=False):
     tls: bool
     """Use TLS. The other TLS settings imply it."""
     tls_ca: Pem
-    """The certificate authorities to trust. Default: the system's, as Python's `ssl` module finds them."""
+    """The certificate authorities to trust. Default: the system's, or `SSL_CERT_FILE` and `SSL_CERT_DIR`."""
     tls_cert: Pem
     """The client's certificate chain, for servers that require one. Files are read again for each connection."""
     tls_key: Pem
@@ -73,7 +83,7 @@ class ClientSettings(TypedDict, total=False):
     learn: bool
     """Also use the cluster's other nodes. Default: true."""
     timeout: Span
-    """How long to wait for a response. Default: 30 seconds."""
+    """How long one attempt waits for a response, including connecting. Default: 30 seconds."""
     retry_for: Span
     """How long to retry a call that is safe to retry. Default: 10 seconds."""
     on_state_change: Callable[[ConnectionState], object]

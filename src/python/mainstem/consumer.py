@@ -113,6 +113,10 @@ class Consumer(Live, Generic[D]):
 
     Iteration, `next` and `subscribe` keep a session open, on which messages arrive as they are stored. `fetch` requests
     a batch without a session.
+
+    Prefetched messages are released, without using up an attempt, if their ack wait is about to expire, the node shuts
+    down, or the consumer is paused or changed. If the stream's region is lost, a session logs a warning and waits for a
+    promotion, but `fetch` fails after the client's `retry_for`.
     """
 
     def __init__(self, connection: Connection, options: ConsumerOptions, kind: type[D]) -> None:

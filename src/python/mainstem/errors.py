@@ -128,7 +128,12 @@ class Truncated(MainstemError):
 
 
 class AccessDenied(MainstemError):
-    """The server rejected the client's credential or request. The client never retries it."""
+    """The server rejected the client's credential or request. The client never retries it.
+
+    A revocation also ends open sessions. A publisher stops, and its unacknowledged messages fail with
+    `MAY_HAVE_HAPPENED`. A reader or a watch first returns the messages that it has received, and a consumer drops
+    them. A lock is lost at its next renewal.
+    """
 
 
 class Unauthenticated(AccessDenied):

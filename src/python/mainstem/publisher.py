@@ -34,6 +34,10 @@ class Publisher(Producer):
 
     Batches are sent without waiting for earlier acks, and each shard stores its messages in order. After a connection
     failure, unacknowledged batches are resent and deduplicated by the server.
+
+    A publisher that is still open when its client closes, or when the program exits, logs a warning and gets a few
+    seconds to finish. If the server has lost the producer's state, after a long outage or a forced promotion,
+    unacknowledged messages fail with `PRODUCER_FORGOTTEN`, and their outcome is unknown.
     """
 
     async def __aenter__(self) -> Publisher:

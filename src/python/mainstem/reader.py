@@ -162,7 +162,7 @@ class Reader(Sequential[StoredMessage]):
     """Iterates over the messages of a stream, in order within each shard. Created by `Client.read`.
 
     If messages were deleted before the reader reached them, it raises `Truncated` once. The next call continues after
-    the gap.
+    the gap. If a forced promotion loses messages that the reader has read, it fails with `BAD_CURSOR`.
     """
 
     def __init__(
