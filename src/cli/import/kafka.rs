@@ -36,6 +36,8 @@ pub struct KafkaArgs {
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     drop_setting: Vec<String>,
     /// Let retention.bytes, which applies before compression, delete the oldest records of an imported topic
+    ///
+    /// A topic that exceeds its limit needs this flag or `--drop-setting retention.bytes`.
     #[arg(long)]
     trim: bool,
 }
@@ -49,6 +51,9 @@ struct SourceArgs {
     #[arg(long)]
     from_tls: bool,
     /// CA that signs the brokers' certificates (PEM)
+    ///
+    /// A broker's certificate must name the address that the broker advertises. If this file contains the certificate
+    /// or its CA, the certificate can have X.509 version 1, be self-signed, or have only a common name.
     #[arg(long, value_name = "FILE")]
     from_ca: Option<PathBuf>,
     /// Client certificate for the brokers (PEM)
@@ -58,6 +63,10 @@ struct SourceArgs {
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     from_key: Option<PathBuf>,
     /// Kafka user, whose password is in --from-password-file or in KAFKA_PASSWORD
+    ///
+    /// The user needs `Read` and `DescribeConfigs` on the topics, and `Describe` on all groups. Kafka hides other
+    /// groups without an error. The import obeys the user's quota, and fails if that admits no batch of a partition for
+    /// ten minutes.
     #[arg(long, value_name = "NAME", requires = "from_mechanism")]
     from_user: Option<String>,
     /// SASL mechanism of that user

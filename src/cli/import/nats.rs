@@ -25,9 +25,14 @@ pub struct NatsArgs {
     #[arg(long)]
     no_finish: bool,
     /// Only check that the streams, their consumers and all their messages can be imported
+    ///
+    /// The check covers the target's grants, names, subjects and placement. It does not cover quotas, disk space or
+    /// names in linked clusters.
     #[arg(long)]
     dry_run: bool,
     /// Import streams and consumers without these settings, separated by commas
+    ///
+    /// Use the same list in every run.
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = DROPPABLE_SETTINGS)]
     drop_setting: Vec<String>,
 }

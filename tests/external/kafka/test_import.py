@@ -34,7 +34,7 @@ from support import (
     read,
 )
 
-GUIDE = Path(__file__).parents[3] / "docs/start/coming-from-kafka.md"
+GUIDE = Path(__file__).parents[3] / "docs/operate/kafka.md"
 COMPACTED = {"cleanup.policy": "compact", "max.compaction.lag.ms": "500", "min.cleanable.dirty.ratio": "0"}
 
 

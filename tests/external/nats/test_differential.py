@@ -24,7 +24,7 @@ from support import listener
 SEED = int(os.environ.get("SEED") or 1)
 SEEDS = int(os.environ.get("SEEDS") or 1)
 STEPS = int(os.environ.get("STEPS") or 80)
-PAGE = Path(__file__).parents[3] / "docs/reference/nats.md"
+PAGE = Path(__file__).parents[3] / "docs/operate/nats.md"
 
 
 @pytest.fixture(scope="module")
