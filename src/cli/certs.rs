@@ -1,4 +1,4 @@
-//! `mainstem certs`: generates certificates for testing gateways.
+//! `mainstem certs`: generates certificates for testing links.
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -10,7 +10,7 @@ use super::authority::{self, Authority, Subject};
 use super::failure::{Exit, Failure};
 use super::output;
 
-/// Generate TLS certificates for testing gateways; in production, use `mainstem deploy`
+/// Generate TLS certificates for testing links; in production, use `mainstem deploy`
 #[derive(Debug, Args)]
 pub struct CertsArgs {
     /// Cluster names, separated by commas

@@ -20,6 +20,8 @@ pub struct ClientArgs {
 #[derive(Debug, Subcommand)]
 enum ClientCommand {
     /// List the connections of all nodes, with the messages that they hold
+    ///
+    /// Messages from a fetch, from HTTP, from a NATS push consumer or from another region are not listed.
     #[command(visible_alias = "list")]
     Ls {
         /// Text in the protocol, user, address, name or STREAM/CONSUMER
@@ -28,6 +30,8 @@ enum ClientCommand {
         format: FormatArg,
     },
     /// Close a connection; the client may reconnect unless you revoke its key
+    ///
+    /// Its messages are redelivered after their ack wait, unless the client resumes its session first.
     #[command(visible_alias = "kick")]
     Disconnect {
         /// ID from `mainstem client ls`

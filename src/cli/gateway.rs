@@ -86,6 +86,14 @@ enum GatewayCommand {
         url: Option<Vec<String>>,
         /// Rights that the other cluster has here, separated by commas [default: none for a new link, otherwise
         /// unchanged]
+        ///
+        /// `read` also allows the use of existing consumers, so the other cluster's acks can delete the jobs of a work
+        /// queue. With `take-over`, this cluster also stops writing a stream if the other one reports a third cluster
+        /// as the writer.
+        ///
+        /// With `--share names`, `read` also allows creating, editing and deleting consumers and listing dead letters,
+        /// and `publish` allows purging one key or object. With `--share users`, `take-over` allows everything that the
+        /// grant `manage` permits on an existing stream.
         #[arg(long, value_enum, value_name = "RIGHT", value_delimiter = ',')]
         allow: Option<Vec<Right>>,
         /// Sharing options of the link, separated by commas; both clusters must set an option [default: none
@@ -111,6 +119,19 @@ enum GatewayCommand {
         yes: bool,
     },
     /// List linked clusters
+    ///
+    /// A link has one of these states:
+    ///
+    /// `up`: The link is connected.
+    ///
+    /// `down`: The other cluster is unreachable. The node retries at least every 5 seconds.
+    ///
+    /// `refused`: One side rejected the other's certificate, name or version, or has no matching link. The node retries
+    /// at least once a minute.
+    ///
+    /// `paused`: An operator has paused the link.
+    ///
+    /// `not called`: The link has no address, so only the other cluster connects.
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
@@ -124,6 +145,8 @@ enum GatewayCommand {
         format: FormatArg,
     },
     /// Show every node's connections, and rejected connection attempts
+    ///
+    /// `mainstem gateway ls --help` explains the states.
     Report {
         #[command(flatten)]
         format: FormatArg,

@@ -79,7 +79,6 @@ pub enum Command {
     Kv(kv::KvArgs),
     Counter(counter::CounterArgs),
     Lock(lock::LockArgs),
-    /// Receive and acknowledge messages from a consumer
     Consume(consume::ConsumeArgs),
     /// Inspect the cluster and change its settings
     Cluster(cluster::ClusterArgs),
@@ -122,7 +121,7 @@ pub enum Command {
     Deploy(deploy::DeployArgs),
     Apply(apply::ApplyArgs),
     Export(apply::ExportArgs),
-    /// Generate TLS certificates for testing gateways
+    /// Generate TLS certificates for testing links
     Certs(certs::CertsArgs),
     /// Measure publish and read performance
     Bench(bench::BenchArgs),
@@ -142,7 +141,7 @@ pub enum Command {
         /// The words before the cursor
         words: Vec<String>,
     },
-    /// Print the command-line reference as Markdown
+    /// Print the manual's command index as Markdown
     #[command(hide = true)]
     HelpMarkdown,
     /// Write the man pages to a directory

@@ -36,6 +36,8 @@ pub struct MirrorArgs {
 #[derive(Debug, Subcommand)]
 enum MirrorCommand {
     /// Mirror a stream of a linked cluster, with identical sequences, timestamps and contents
+    ///
+    /// The command needs `operate`, and `manage` on the stream.
     Create {
         /// Stream name, which is the same in both clusters
         stream: String,
@@ -49,6 +51,8 @@ enum MirrorCommand {
         format: FormatArg,
     },
     /// List mirrors, failed-over streams and sources
+    ///
+    /// `mainstem region status --help` explains the states.
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
@@ -66,6 +70,16 @@ enum MirrorCommand {
     /// The current writer stops, waits until this cluster has every message, and becomes a mirror. No message is lost.
     ///
     /// The stream's consumers continue here, and no message whose ack was confirmed is redelivered.
+    ///
+    /// The command needs `operate`, and `manage` on the stream. It fails with `MIRROR_FAILED` if the mirror stays more
+    /// than 5 seconds behind, or if the writer does not respond within 5 seconds. Each promotion starts a writer epoch,
+    /// which `mirror ls` shows.
+    ///
+    /// In a work queue or an interest stream, a local consumer with the name of one of the writer's consumers must be
+    /// able to replace it. It must have the same or wider filters, start no later, and have no shorter --inactive. It
+    /// must also require acks and deliver payloads if the original does. Otherwise the promotion fails, or with
+    /// --force, the original replaces the local consumer. Either consumer then delivers every retained message, so
+    /// start its workers only after the promotion.
     Promote {
         /// Stream name
         stream: String,
@@ -105,6 +119,8 @@ enum MirrorCommand {
         format: FormatArg,
     },
     /// Turn a mirror into an independent stream; the origin is not affected
+    ///
+    /// The stream keeps the origin's ID, so it cannot be mirrored. It can be a source.
     Detach {
         /// Stream name
         stream: String,

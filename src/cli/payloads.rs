@@ -15,6 +15,9 @@ use crate::output::{self, message_json, printable};
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ProtobufArgs {
     /// Show protobuf fields by name, with this file from `protoc --include_imports --descriptor_set_out`
+    ///
+    /// Fields that the type does not have are shown by number. Payloads above 256 KiB, and nesting beyond 32 levels,
+    /// are not decoded. In the console's lists, the limit is 4 KiB.
     #[arg(long, value_name = "FILE")]
     descriptor_set: Option<PathBuf>,
     /// The full name of the payloads' type [default: the stream's metadata `protobuf-type`]

@@ -25,12 +25,26 @@ pub struct QuarantineArgs {
 #[derive(Debug, Subcommand)]
 enum QuarantineCommand {
     /// List the quarantined shards of all nodes
+    ///
+    /// The command works without a quorum. It does not list a shard that exists only in a Raft log. The causes are:
+    ///
+    /// `unknown_stream`: No stream in the catalog has the shard.
+    ///
+    /// `unknown_group`: The catalog has lost the shard's move to another Raft group. The stream cannot be undeleted
+    /// until the shard is dropped.
+    ///
+    /// `unknown_replica`: The catalog has lost the addition of this replica. The node deletes it once a majority of the
+    /// listed replicas is up to date.
+    ///
+    /// `dropped`: The shard was dropped, but is not deleted yet.
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
         format: FormatArg,
     },
     /// Print the messages of a quarantined shard as JSON lines, which `mainstem pub --jsonl` imports
+    ///
+    /// The command works without a quorum. It prints only applied messages, and warns about later log entries.
     Read {
         /// Shard ID, as shown by `mainstem quarantine ls`
         #[arg(value_parser = shard_id)]
@@ -43,6 +57,12 @@ enum QuarantineCommand {
         from: u64,
     },
     /// Permanently delete a quarantined shard from all nodes
+    ///
+    /// The catalog must have a quorum. `NOT_SETTLED` means that the drop is recorded, and that a node will delete its
+    /// copy when it returns or when its Raft group has a leader.
+    ///
+    /// After an `unknown_group` shard is dropped, its stream returns with an empty shard. Mirrors then delete that
+    /// shard's earlier messages, so export them first.
     Drop {
         /// Shard ID, as shown by `mainstem quarantine ls`
         #[arg(value_parser = shard_id)]

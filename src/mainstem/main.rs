@@ -16,9 +16,7 @@ enum NodeCommand {
     Dev(Box<DevArgs>),
     /// Run a node
     Server(Box<ServerArgs>),
-    /// Recover the catalog from a stopped node, after a majority of its voters is permanently lost
     Rescue(RescueArgs),
-    /// Export the readable messages from the data directory of a node that cannot start
     Extract(ExtractArgs),
 }
 

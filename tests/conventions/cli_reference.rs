@@ -1,7 +1,10 @@
 //! Checks that `docs/reference/cli.md` matches the binary, and tests commands that need no server. `UPDATE_DOCS=1 cargo
 //! test --workspace --test conventions cli_reference` regenerates the page.
 
+use std::collections::BTreeSet;
 use std::process::Command;
+
+use super::documented_names::command_tree;
 
 fn reference() -> String {
     let out = Command::new(env!("CARGO_BIN_EXE_mainstem"))
@@ -33,6 +36,36 @@ fn cli_reference_is_up_to_date() {
     );
 }
 
+/// Returns the paths of the visible commands that have no subcommands, such as `stream create`.
+fn leaf_commands(parent: &clap::Command) -> BTreeSet<String> {
+    let mut paths = BTreeSet::new();
+    for command in parent.get_subcommands() {
+        let name = command.get_name();
+        if command.is_hide_set() || name == "help" {
+            continue;
+        }
+        let below = leaf_commands(command);
+        if below.is_empty() {
+            paths.insert(name.to_owned());
+        }
+        paths.extend(below.iter().map(|path| format!("{name} {path}")));
+    }
+    paths
+}
+
+/// `tests/external/commands/test_no_quorum.py` takes its list of commands from the index.
+#[test]
+fn index_lists_every_command() {
+    let page = reference();
+    let listed: BTreeSet<String> = page
+        .lines()
+        .filter_map(|line| line.strip_prefix("- `")?.split_once("`: "))
+        .map(|(path, _)| path.to_owned())
+        .collect();
+    assert!(listed.contains("consumer dlq replay"));
+    assert_eq!(listed, leaf_commands(&command_tree()));
+}
+
 #[test]
 fn completions_are_generated_for_each_shell() {
     for shell in ["bash", "zsh", "fish"] {
@@ -59,6 +92,9 @@ fn man_pages_cover_the_visible_commands() {
     for name in ["mainstem", "mainstem-server", "mainstem-shard-leader-step-down"] {
         let title = format!(".TH {} 1 1970-01-02", name.to_uppercase());
         assert!(page(name).unwrap().contains(&title), "{name}");
+    }
+    for path in leaf_commands(&command_tree()) {
+        assert!(page(&format!("mainstem-{}", path.replace(' ', "-"))).is_ok(), "{path}");
     }
     assert!(page("mainstem-user-create").unwrap().contains(r"\-\-key\-file"));
     assert!(page("mainstem-help-man").is_err() && page("mainstem-help").is_err());

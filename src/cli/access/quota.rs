@@ -24,6 +24,9 @@ pub struct QuotaArgs {
 #[derive(Debug, Subcommand)]
 enum QuotaCommand {
     /// Set a namespace's quota; an omitted limit stays unchanged
+    ///
+    /// Buckets count as streams, and removed streams do not count. The size is sampled every 2 seconds. Above 2,000
+    /// shards, the interval is one second for each 1,000 shards.
     #[command(group(ArgGroup::new("limits").required(true).multiple(true)))]
     Set {
         /// Namespace to limit
@@ -39,6 +42,8 @@ enum QuotaCommand {
         format: FormatArg,
     },
     /// List the namespaces that have a quota, with their usage
+    ///
+    /// A namespace is shown to the users who have `observe` or `manage` on all of its streams.
     #[command(visible_alias = "list")]
     Ls(FormatArg),
     /// Remove a namespace's quota

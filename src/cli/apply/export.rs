@@ -15,6 +15,9 @@ use crate::failure::Failure;
 use crate::output;
 
 /// Print the settings of streams, consumers, buckets, roles and grants for `mainstem apply`
+///
+/// The output omits consumers with `inactive`, grants that are carried from another region, and all settings of users
+/// except their roles and grants.
 #[derive(Debug, Args)]
 pub struct ExportArgs {
     #[command(flatten)]

@@ -24,6 +24,16 @@ use crate::output::{self, Format, FormatArg};
 use crate::units::show_quantity;
 
 /// Create or update the streams, consumers, buckets, roles and grants in a file
+///
+/// A setting has the name and the values of its flag in `stream create`, `consumer create` or `kv create`. The lists
+/// are named `subjects`, `filters` and `sources`. `--discard new-per-subject` is written as `discard = "new"` and
+/// `discard-new-per-subject = true`. `metadata` adds to the existing entries. A consumer's `from` is `beginning`, `new`
+/// or `last-per-subject`, and applies only at creation.
+///
+/// Grants remain in the namespaces that a declared list does not name. Grants that are carried from another region are
+/// ignored, because a local copy would survive their revocation.
+///
+/// The JSON output lists the `changes`, and under `kept` the deletions that would need --prune.
 #[derive(Debug, Args)]
 pub struct ApplyArgs {
     /// TOML file in the format of `mainstem export`, or `-` for standard input
@@ -35,6 +45,12 @@ pub struct ApplyArgs {
     #[arg(long, requires = "dry_run")]
     exit_code: bool,
     /// Also delete the streams, buckets, consumers and roles that the file omits
+    ///
+    /// Only the kinds that have a section in the file are deleted. These are never deleted: users, mirrors and their
+    /// consumers, the sources of a declared stream, roles in use, Kafka groups and topics, consumers with `inactive`,
+    /// the streams of NATS clients, and buckets with locks.
+    ///
+    /// Deletions come last. To give a deleted stream's subjects to a new stream, apply two files in turn.
     #[arg(long)]
     prune: bool,
     /// Like --prune, but only for these kinds, separated by commas

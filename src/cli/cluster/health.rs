@@ -18,6 +18,10 @@ const HINT_BACKUPS: &str = "`mainstem backup ls` shows the last run of each back
 const HINT_UNREACHABLE: &str = "check that the servers are running, or select others with --server ADDRESS";
 
 /// Check cluster health; exits with 0 if healthy, or lists the problems and exits with 10
+///
+/// The cluster is unhealthy if a node does not respond or has an alarm, or if a Raft group has no leader, no quorum or
+/// too few current replicas. It is also unhealthy if a mirror or a source cannot make progress or was taken over, or if
+/// a backup is overdue (`backup_overdue` in JSON). Mirror lag alone does not count.
 #[derive(Debug, Args)]
 pub(super) struct HealthArgs {
     /// Keep checking and print each change

@@ -43,7 +43,6 @@ enum ClusterCommand {
     /// List nodes with their replica and leader counts
     #[command(visible_alias = "ls")]
     Nodes(NodesArgs),
-    /// Check cluster health; exits with 0 if healthy, or lists the problems and exits with 10
     Health(health::HealthArgs),
     /// Show the leader, replicas and quorum of every shard, and changes in progress
     Report(report::ReportArgs),

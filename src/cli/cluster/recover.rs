@@ -23,9 +23,16 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Recover the catalog and the streams from the surviving nodes, after a quorum is permanently lost
 ///
-/// The command shows a plan, and asks for confirmation. It then removes the lost nodes, and each Raft group without a quorum
-/// continues from its best surviving replica. Everything that only the lost nodes had is discarded. Repeat the command after
-/// an interruption. It changes nothing if a mirror or the tier has later messages, or cannot be checked. It exits with 10 if a shard has no surviving replica.
+/// The command needs the role `admin`. It shows a plan, and asks for confirmation. It then removes the lost nodes, and
+/// each Raft group without a quorum continues from its best surviving replica. Everything that only the lost nodes had
+/// is discarded. Repeat the command after an interruption.
+///
+/// It changes nothing if a mirror or the tier has later messages, or cannot be checked. It exits with 10 if a shard has
+/// no surviving replica.
+///
+/// The plan counts only the messages that a survivor has applied. It does not check backups, or streams and links that
+/// the surviving catalog does not know. A node that joined while the others were offline counts as lost unless it is
+/// running.
 #[derive(Debug, Args)]
 pub(super) struct RecoverArgs {
     /// Names or ids of the permanently lost nodes, separated by commas. All other nodes must be running

@@ -31,6 +31,11 @@ pub(super) struct VerifyArgs {
 }
 
 /// Permanently delete the messages of a shard that no replica can read
+///
+/// The command needs an administrator. It deletes up to 1,000 batches per run, even from a stream that denies
+/// deletions. The shard's size is then an estimate until the shard is next empty.
+///
+/// A key or a counter whose latest value is lost returns to its previous retained value, even if it had been deleted.
 #[derive(Debug, Args)]
 pub(super) struct AcceptLossArgs {
     /// Shard ID, as shown by `mainstem cluster verify`

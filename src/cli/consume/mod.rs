@@ -35,11 +35,20 @@ const RETRY_AFTER_DEFAULT: Duration = Duration::from_secs(1);
 /// delivery limit. Without this limit, a message that always fails would keep `consume` from exiting.
 const RUNS_PER_MESSAGE_MAX: u32 = 3;
 
-/// Prints the messages of a consumer, and exits when none are left. With --follow, waits for more
+/// Receive and acknowledge messages from a consumer
 ///
-/// --ack acknowledges a message after it is printed and, in a pipeline, read. --exec acknowledges it after the command succeeds.
-/// Without either, messages are returned to the consumer and redelivered. Ctrl-C and SIGTERM let the running command finish; a second signal
-/// kills it.
+/// Without --follow, the command exits when no shard has a message left, and does not wait for delayed retries. It
+/// exits with 1 if a message failed or an ack was stale. If the next command of a pipeline exits early, it releases the
+/// other messages and exits with 1.
+///
+/// Without --ack or --exec, messages are only printed, and are redelivered later. That counts as an attempt only with
+/// --follow, so --follow needs one of those flags if the consumer has --max-deliver.
+///
+/// With --exec, SIGTERM or Ctrl-C lets the running command finish. A second signal kills it, and that attempt does not
+/// count.
+///
+/// With --follow, the command warns after a reset of the consumer, and stops if the consumer was recreated. It does not
+/// report acks that a forced promotion made stale.
 #[derive(Debug, Args)]
 pub struct ConsumeArgs {
     /// Stream name
@@ -63,6 +72,9 @@ pub struct ConsumeArgs {
     follow: bool,
     /// With --follow: priority of this client. It gets messages only while no client with a lower number is ready for
     /// them [default: 0]
+    ///
+    /// If a preferred client fails without closing its connection, the others receive its share after 5 seconds. After
+    /// a leader change or a period without clients, a priority above 0 delays the first delivery by a second or two.
     #[arg(long, value_name = "N", requires = "follow")]
     priority: Option<u32>,
     /// With --follow: act as an overflow worker, which gets a shard's messages only while at least N are undelivered

@@ -59,6 +59,8 @@ enum ConsumerCommand {
         format: FormatArg,
     },
     /// Show a consumer's settings and its position in each shard
+    ///
+    /// Scheduled messages are counted among the newest 50,000 messages or 16 MiB.
     Info {
         #[command(flatten)]
         which: ConsumerRef,
@@ -108,6 +110,8 @@ enum ConsumerCommand {
         yes: bool,
     },
     /// Redeliver a pending message without waiting for its delay or ack wait
+    ///
+    /// This ends a running attempt, so a message on its last attempt becomes a dead letter.
     Retry {
         #[command(flatten)]
         which: ConsumerRef,
@@ -116,6 +120,9 @@ enum ConsumerCommand {
         message: Position,
     },
     /// Make a pending message a dead letter
+    ///
+    /// A running handler is not interrupted. If it later acknowledges the message, the message is no longer a dead
+    /// letter.
     Skip {
         #[command(flatten)]
         which: ConsumerRef,

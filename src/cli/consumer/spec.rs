@@ -140,6 +140,8 @@ pub(super) struct CreateArgs {
     pub(super) settings: Flags<Settings>,
     /// Start position: beginning, new, last-per-subject, a sequence, last-N (per shard), a time (2026-01-31T12:00:00Z),
     /// or a duration ago (10m)
+    ///
+    /// A sequence is rejected only if no shard has reached it. Shorter shards start with their next message.
     #[arg(long, alias = "deliver", value_name = "WHERE", default_value = "beginning", value_parser = from)]
     pub(super) from: StartArg,
     /// Deliver only messages whose subject matches, e.g. `orders.*.eu`; comma-separated or repeated
@@ -197,6 +199,10 @@ impl ImmutableSettings {
 #[derive(Debug, Args)]
 pub(super) struct Selection {
     /// Replace the filters, and keep the position; comma-separated or repeated. `>` matches every subject
+    ///
+    /// In a work queue, a consumer cannot gain subjects if it is keyed, uses `--ack all`, belongs to a mirror, or is
+    /// more than 16,777,216 sequences ahead of the oldest message. Remove it and create it again, which loses no
+    /// messages.
     #[arg(long, value_name = "FILTER", value_parser = units::subjects)]
     filter: Vec<Subjects>,
     /// Deliver messages without their payloads

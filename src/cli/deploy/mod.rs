@@ -30,6 +30,17 @@ use crate::{api_key, context, output};
 /// command writes one directory per node, and saves a context per region. The clusters are closed, use TLS, and mirror
 /// each other's streams. Run it again after you add a node or a region: it keeps existing secrets, and lists the files
 /// to copy. It contacts no machine. See docs/operate/deploy.md.
+///
+/// The output directory also holds the CA's key in `ca-key.pem`, which no node receives, and the cluster tokens in
+/// `tokens/REGION`. A region that was added later has its admin key in `admin-keys/REGION`. The previous versions of
+/// changed files are kept in `replaced/TIME/`. If a context's name is taken, the new context is named NAME-2.
+///
+/// A node listens on IPv4 unless its host is an IPv6 address. Nodes with loopback hosts, such as `localhost:7411` and
+/// `localhost:7421`, run in place, with their data in OUT/data. Start each with `mainstem server --config
+/// OUT/nodes/NAME/mainstem.toml`.
+///
+/// To adopt a manually configured cluster, provide `ca.pem`, `ca-key.pem`, `admin.key` and `tokens/REGION` before the
+/// first run. Use the existing cluster name, node names and data directory.
 #[derive(Debug, Args)]
 pub struct DeployArgs {
     /// Deployment file (TOML)

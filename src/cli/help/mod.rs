@@ -1,7 +1,7 @@
 //! The layout of the help pages.
 //!
-//! The layout is applied only to print help. Parsing, completions, man pages and the reference use the unchanged
-//! command tree, so they include every flag.
+//! The layout is applied only to print help. Parsing, completions and man pages use the unchanged command tree, so they
+//! include every flag.
 
 mod pages;
 
@@ -11,7 +11,7 @@ use super::connect::Connect;
 use super::entry;
 
 /// The top-level commands, by task. The client-only build omits the first group.
-const GROUPS: &[(&str, &[&str])] = &[
+pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Server commands", &["dev", "server", "deploy"]),
     ("Messaging commands", &["stream", "pub", "sub", "consumer", "consume"]),
     ("Key-value commands", &["kv", "counter", "lock"]),
@@ -122,7 +122,7 @@ fn group(tree: &Command, title: &'static str, names: &[&str]) -> String {
 fn dev(command: Command, server: &Command) -> Command {
     let shorten = |arg: Arg| {
         if let Some((_, help)) = DEV_SETTINGS.iter().find(|(flag, _)| arg.get_long() == Some(flag)) {
-            arg.help(*help).help_heading(None)
+            arg.help(*help).long_help(None).help_heading(None)
         } else if server.get_arguments().any(|shared| shared.get_id() == arg.get_id()) {
             arg.hide(true)
         } else {

@@ -96,6 +96,15 @@ struct WatchArgs {
 #[derive(Debug, Subcommand)]
 enum KvCommand {
     /// Create a bucket; succeeds if it exists with the same settings
+    ///
+    /// A bucket has no marker TTL if its --max-value-size is below 512 bytes, or if a NATS client created it without
+    /// one. `KeyValueService` then rejects a put with a TTL, but the command line and the client libraries accept it.
+    ///
+    /// A full bucket whose stream has `--discard new` accepts a put or a marker that is no larger than the revisions
+    /// that it replaces. To remove a value that is smaller than a marker, purge its subject.
+    ///
+    /// While a shard retains one old value, each later value that was overwritten still occupies up to about 100 bytes
+    /// on disk.
     #[command(visible_alias = "add")]
     Create(CreateArgs),
     /// Show the settings and the size of a bucket
@@ -107,6 +116,9 @@ enum KvCommand {
         format: FormatArg,
     },
     /// Change the settings of a bucket
+    ///
+    /// An edit is rejected if its limits could delete a held lock. That check covers each shard's newest 200,000
+    /// revisions.
     Edit(EditArgs),
     /// List buckets
     #[command(visible_alias = "list", mut_arg("consistency", |flag| flag.hide(true)))]
@@ -183,6 +195,8 @@ enum KvCommand {
         yes: bool,
     },
     /// Remove the delete markers and history of all removed keys
+    ///
+    /// This is safe while clients write. Watchers with --new see each compacted key as removed again.
     Compact {
         /// Bucket name
         bucket: String,

@@ -108,6 +108,9 @@ pub struct PubArgs {
     /// headers. Missing fields default to --subject, --key, --msg-id and --header. Accepts the output of `sub`,
     /// `consume` and `consumer dlq ls`; an exported message whose subject belongs to another stream is stored under
     /// --subject, or else under STREAM.SUBJECT. In a compacted stream, a `null` payload is a delete marker
+    ///
+    /// Messages with TTL, schedule or rollup headers need a stream that allows those features. TTLs and delays restart
+    /// when the messages are imported.
     #[arg(long, conflicts_with_all = ["record_separator", "delimiter"])]
     jsonl: bool,
 

@@ -32,6 +32,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 ///
 /// A PATTERN is a name, `PREFIX*` or `*`, optionally preceded by `NAMESPACE/`. `*/*` matches all streams of all
 /// namespaces. A bucket matches by its own name, or by `KV_NAME`.
+///
+/// Every change needs `operate`, and `status` needs `observe` on all streams.
 #[derive(Debug, Args)]
 pub struct RegionArgs {
     #[command(subcommand)]
@@ -46,6 +48,10 @@ enum RegionCommand {
     ///
     /// Run this in the standby cluster. Repeating the command adds patterns to the policy. Exits with 10 if a matching
     /// stream cannot be mirrored; the policy is stored in any case.
+    ///
+    /// The command needs `operate`, and `manage` on all streams. A link has one policy, with up to 64 patterns and
+    /// exclusions. An exclusion overrides every pattern, and `*/*` does not match the audit log. A policy does not
+    /// recreate the last 256 mirrors that you removed.
     Protect(ProtectArgs),
     /// Stop creating mirrors for matching streams; existing mirrors are kept
     Unprotect {
@@ -65,6 +71,22 @@ enum RegionCommand {
         format: FormatArg,
     },
     /// Show the policies in both directions, the lag, and the streams that are not protected
+    ///
+    /// A stream is `written here`, `mirrored`, `being promoted` or `being handed over`, or has one of these states:
+    ///
+    /// `stalled`: The mirror receives no messages.
+    ///
+    /// `pending`: The policy is about to create the mirror.
+    ///
+    /// `taken over`: Another cluster was promoted by force. This copy accepts no publishes and expires nothing until it
+    /// rejoins.
+    ///
+    /// `set aside`: A rejoin has preserved this diverged copy.
+    ///
+    /// `unprotected`: No policy matches the stream, or its mirror is missing. If the mirror was removed, run `mirror
+    /// create`. If it was detached, remove that stream with `stream rm --now`. If a local stream or an older mirror has
+    /// the name, remove one of the two, or exclude the name. A failed creation is retried every 5 seconds. Only a name
+    /// conflict and a failed creation make `cluster health` fail.
     Status {
         /// Show only this cluster [default: all linked clusters]
         #[arg(long, value_name = "CLUSTER")]
@@ -79,6 +101,9 @@ enum RegionCommand {
     ///
     /// Without patterns, moves the streams that match the policy. No message is lost unless --force is given. Exits with
     /// 10 unless every selected stream is written here, and can be repeated after an interruption.
+    ///
+    /// The command needs `operate`, and `manage` on each stream. It stops retrying a stream after three failed
+    /// requests, or after the stream has stalled for 20 seconds.
     Failover {
         #[command(flatten)]
         switch: SwitchArgs,
@@ -94,6 +119,14 @@ enum RegionCommand {
     /// Without patterns, reverses the last failover: moves the streams that failed over, those that were created during
     /// the failover, and any others that belong to this cluster. Each stream rejoins, catches up and is promoted. Exits
     /// with 10 unless every selected stream is written here, and can be repeated after an interruption.
+    ///
+    /// The command needs `operate`, and `manage` on each stream. It stops retrying a stream after three failed
+    /// requests, or after the stream has stalled for 20 seconds.
+    ///
+    /// After failovers from eu to us and then to ap, fail back in reverse order. If us is still down, list the streams
+    /// in eu with `region status --from ap --all`, and name them in `region failback --from ap NAME...`. When us
+    /// returns, run `mirror rejoin` there for each of them, and then `region failback --from ap` with --except for
+    /// each. Finally, run `region adopt --from us` in ap.
     Failback(SwitchArgs),
     /// Resume publishes to streams with mirrored durability while their standby is unavailable
     ///
@@ -108,6 +141,10 @@ enum RegionCommand {
         #[arg(long, value_name = "CLUSTER")]
         from: String,
         /// Also make its carried users local, so that their keys work without the link
+        ///
+        /// Each user keeps its keys, and the grants that `user info` shows. The policy's exclusions no longer apply to
+        /// those grants. No user becomes an administrator or an operator. A user whose name is taken becomes
+        /// CLUSTER-NAME, and must use that name with a NATS password.
         #[arg(long)]
         users: bool,
         /// Do not ask for confirmation
@@ -131,6 +168,10 @@ struct ProtectArgs {
     #[arg(long, value_name = "N")]
     replicas: Option<u32>,
     /// With `mirrored`, the acks of these streams must wait for this cluster [default: unchanged]
+    ///
+    /// This fails if another region's policy requires mirrored durability for some of the same names. Separate them
+    /// with --except. Under such a policy, an edit cannot turn the level off, and a restored, imported or undeleted
+    /// stream rejects publishes until its mirror has caught up.
     #[arg(long, value_name = "MODE")]
     durability: Option<durability::Level>,
     /// Maximum time to wait until the mirrors exist
@@ -155,6 +196,8 @@ struct SwitchArgs {
     #[arg(long, value_name = "PATTERN")]
     except: Vec<String>,
     /// Maximum number of streams to promote concurrently [default: 24, or 64 in a forced failover]
+    ///
+    /// A higher number can finish sooner, but lengthens the publishers' pauses.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=512))]
     parallel: Option<u16>,
     /// Maximum time to wait for mirrors to catch up

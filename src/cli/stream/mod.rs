@@ -69,6 +69,8 @@ enum StreamCommand {
         format: FormatArg,
     },
     /// Show a stream's settings and shards
+    ///
+    /// Scheduled messages are counted among the newest 50,000 messages or 16 MiB.
     #[command(alias = "describe")]
     Info {
         /// Stream name
@@ -82,6 +84,12 @@ enum StreamCommand {
     ///
     /// Lower limits remove the stored messages that exceed them, and --deny-purge and --deny-delete cannot be undone.
     /// Both cases ask for confirmation in a terminal. Without a terminal, they need --yes.
+    ///
+    /// After a change of --standby, the old standby stays in force until the new one has caught up. Acks then pause for
+    /// about 2 seconds. To cancel the change, name the current standby. An old standby that is unavailable is replaced
+    /// without being asked, so first make sure that it has not taken over. If it takes over during the change, run
+    /// `mirror rejoin` in the new standby. If the writer is lost just after the change, promote the new standby with
+    /// --ignore-standby.
     #[command(alias = "update")]
     Edit(Box<EditArgs>),
     /// Become the owner of a stream's sources and of its `republish` setting, which resumes the paused ones
@@ -91,7 +99,9 @@ enum StreamCommand {
         /// Stream name
         name: String,
     },
-    /// Make a restored queue or a successor stop waiting for former copies, which deletes the acknowledged messages that it keeps
+    /// Stop waiting for a stream's former copies, and delete the acknowledged messages that were kept for them
+    ///
+    /// This applies to a restored queue and to a successor.
     Release {
         /// Stream name
         name: String,
@@ -101,8 +111,16 @@ enum StreamCommand {
     },
     /// Move a stream's subjects to a new stream with the same settings and consumers, but other shards
     ///
-    /// With limits retention, the messages are copied first. Publishes wait during the switch. If the command is interrupted,
-    /// repeat it.
+    /// With limits retention, the messages are copied first. Publishes wait during the switch, and the old stream then
+    /// rejects Kafka producers. With mirrored durability, the standby's region policy must include the new name.
+    ///
+    /// Copies keep their append times, are about 80 bytes larger, and are not republished. If the old stream has
+    /// several shards, a copy's time can be later by 1% of its age, or by one second. A message that is deleted during
+    /// the copy can stay in the successor.
+    ///
+    /// If the command is interrupted, repeat it. It then removes the unfinished successor, and copies again. If the
+    /// subjects had already moved, publishes fail until then. Also repeat it if a forced failover has lost the end of
+    /// the move. In that case it keeps the successor with its new messages.
     Successor(successor::SuccessorArgs),
     /// Remove a stream; `undelete` can restore it during a grace period
     #[command(visible_alias = "delete")]

@@ -42,6 +42,8 @@ struct Settings {
     #[arg(long, aliases = ["max-msg-size", "max-message-bytes"], value_name = "SIZE", allow_negative_numbers = true, value_parser = maybe_size)]
     max_message_size: Option<OrNone>,
     /// Keep only the newest COUNT messages of each subject, 1 to 1,000; `none` or -1 for no limit
+    ///
+    /// A large shard applies a lower limit in the background, and its per-message TTLs expire only afterwards.
     #[arg(long, alias = "max-msgs-per-subject", value_name = "COUNT", allow_negative_numbers = true, value_parser = maybe_count)]
     max_per_subject: Option<OrNone>,
     /// Which messages to discard at a limit [default: new for a work queue or an interest stream, otherwise old]
@@ -72,6 +74,11 @@ struct Settings {
     placement: Vec<PlacementArg>,
     /// Copy messages from another stream: `[CLUSTER:]STREAM [FILTER[=SUBJECT]]`, e.g. `eu:orders` or
     /// `"orders orders.*=eu.*"`; repeatable. `none` removes all sources
+    ///
+    /// After a change of a source's filter or subject, each shard continues from its stored position. To copy older
+    /// messages, add a second source. Change one source at a time, because sources that replace several others start at
+    /// the lowest of their positions, and can copy messages twice. The position of a removed source is kept, and adds
+    /// about 30 bytes to every write.
     #[arg(long, value_name = "SOURCE", value_parser = source)]
     source: Vec<Source>,
 }
@@ -224,6 +231,9 @@ pub(super) struct EditArgs {
     #[arg(long, alias = "replication-factor", value_name = "N", value_parser = units::replicas())]
     replicas: Option<u32>,
     /// Move each shard to its own Raft group while publishing continues. With `false`, the shards keep their groups
+    ///
+    /// The move briefly delays publishes, and needs every replica online. A standalone node needs a peer listener. A
+    /// node holds at most 512 dedicated groups, including those of removed streams in their grace period.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     dedicated: Option<bool>,
     /// Add shards to a stream with --explicit-shards, such as a Kafka topic; for other streams, see `stream successor`

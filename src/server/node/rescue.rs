@@ -19,6 +19,14 @@ use crate::storage::{ClusterHints, HintsError, OpenError, StorageError, Store, S
 use crate::wire::internal as pb;
 
 /// Recover the catalog of a stopped node whose cluster has no quorum for its migration
+///
+/// This is needed only while nodes wait for the migration to cluster version 6. Otherwise use `mainstem cluster
+/// recover`. The previous log is saved in `aside/`.
+///
+/// Afterwards, check each survivor. If it printed a lower term but a higher `entry` than the chosen node, or if it
+/// starts no replicas, remove it and let it join with an empty directory.
+///
+/// Run a second rescue only on a node whose catalog contains the first. Otherwise both assign the same IDs.
 #[derive(Debug, Args)]
 pub struct RescueArgs {
     /// Data directory of a surviving node, which must be stopped

@@ -139,9 +139,8 @@ COMMANDS = NEED_A_QUORUM | RESPOND_LOCALLY
 
 
 def test_the_lists_have_every_command():
-    names = re.findall(r"^#+ mainstem (.+)$", REFERENCE.read_text(), re.MULTILINE)
-    leaves = {name for name in names if not any(other.startswith(f"{name} ") for other in names)}
-    assert {name for name in leaves if not name.startswith(EXEMPT)} == set(COMMANDS)
+    names = re.findall(r"^- `([a-z -]+)`: ", REFERENCE.read_text(), re.MULTILINE)
+    assert {name for name in names if not name.startswith(EXEMPT)} == set(COMMANDS)
 
 
 def test_every_command_reports_the_lost_quorum(cluster, tmp_path):  # noqa: F811

@@ -28,12 +28,21 @@ pub(super) enum TierCommand {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Set the tier, after every node has probed it. Nodes take their S3 credentials from their environment
+    /// Set the tier, after every node has probed it
+    ///
+    /// Every node must be online. Nodes take their S3 credentials from their environment, and must be able to get, put,
+    /// list and delete objects. `SSL_CERT_FILE` names a private CA. If the bucket requires signed bodies or checksums,
+    /// set `AWS_UNSIGNED_PAYLOAD=false` or `AWS_CHECKSUM_ALGORITHM=sha256`.
+    ///
+    /// Once a stream has been tiered, only `tier move` changes the location. A location without the cluster's marker
+    /// counts as unavailable. Setting the same location again restores the marker.
     Set {
         /// `s3://BUCKET/PREFIX`, or the absolute path of a directory that all nodes share
         #[arg(required_unless_present = "delete_after")]
         location: Option<String>,
         /// Keep an object for this long after it is no longer needed; initially 24h
+        ///
+        /// It must exceed the duration of a backup run.
         #[arg(long, value_name = "DURATION", value_parser = units::duration)]
         delete_after: Option<Duration>,
         /// Use the current location although it is missing objects of this cluster
@@ -48,6 +57,9 @@ pub(super) enum TierCommand {
         format: FormatArg,
     },
     /// Permanently delete the offloaded messages of a shard that are missing or damaged
+    ///
+    /// A key or a counter whose latest value is lost returns to its previous retained value, even if it had been
+    /// deleted.
     AcceptLoss {
         /// Shard ID, as shown by `mainstem cluster tier verify`
         #[arg(value_parser = crate::quarantine::shard_id)]
@@ -59,10 +71,24 @@ pub(super) enum TierCommand {
     /// List the streams that a location has, including those of lost clusters
     Ls(stored::ListArgs),
     /// Restore a lost stream from its objects, with its settings, sequences and times
+    ///
+    /// The command needs the role `admin`, and can be repeated after an interruption. STREAM can also be the name of a
+    /// bucket or a Kafka topic. It prints where each shard ends, and from when deletions may be missing. If the newest
+    /// objects are missing and no sweep has recorded them, the shard ends earlier without an error.
+    ///
+    /// Size limits that would delete restored messages are left unset, and interest retention becomes limits retention.
+    /// Streams that have this stream as a source resume copying. The messages are offloaded again, into this cluster's
+    /// own tier.
     Restore(restore::RestoreArgs),
     /// Permanently delete the objects of a lost stream
+    ///
+    /// The objects of a lost cluster, or of a stream that was removed after a shard lost its quorum, stay until this
+    /// command deletes them. It needs --force if another cluster has used them in the last 3 hours.
     Rm(stored::RemoveArgs),
     /// Remove a stream's deleted messages from the tier now, without the usual delay
+    ///
+    /// This can make a running backup fail. A mirror erases only the deletions that it has received. A deleted message
+    /// stays in its batch if the producer compressed the batch so well that the rest would exceed 8 MiB.
     Erase {
         /// Stream name
         stream: String,
@@ -72,7 +98,14 @@ pub(super) enum TierCommand {
         /// Stream name
         stream: String,
     },
-    /// Copy the objects to another location, verify them there, and switch to it. Existing copies are only verified
+    /// Copy the objects to another location, verify them there, and switch to it
+    ///
+    /// The target can be in any region or store that accepts the nodes' credentials. Objects that it already has are
+    /// only verified. During the move, new objects go to both locations, and none is deleted. Repeat the command after
+    /// an interruption. To cancel the move, run `tier set` with the current location.
+    ///
+    /// The old location is left as it is, including deleted messages and the objects of lost streams. If you move back
+    /// there, use `tier rm` on the streams that were deleted in between.
     Move {
         /// `s3://BUCKET/PREFIX`, or the absolute path of a directory that all nodes share
         location: String,

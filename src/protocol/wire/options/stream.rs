@@ -156,12 +156,15 @@ pub const STREAM: &[Row] = &[
         .lines(&[line(InfoFeatures, 11, "compression", "{}"), line(ConsolePublishing, 10, "Compression", "{}")]),
     option!(local_age_us, |s| optional(s.local_age_us, Micros)).mirror(Overridable)
         .since(V5).editable().flag("local-age")
-        .help("Offload older messages to the cluster's tier (`mainstem cluster tier`); `none` removes the limit")
+        .help("Offload older messages to the cluster's tier (`mainstem cluster tier`); `none` removes the limit. \
+            An upload starts when 8 MiB are due, or when a message has been due for 10 minutes or for this time, if \
+            shorter. Counters cannot be tiered. A mirror follows its writer's local limits until you edit its own")
         .slot(|s| Slot::Duration(&mut s.local_age_us)).form(16, "Local age", "Older messages move to the tier")
         .lines(&[line(InfoLimits, 5, "local age", "{}"), line(ConsoleLimits, 4, "Local age", "{}")]),
     option!(local_bytes, |s| optional(s.local_bytes, Bytes)).mirror(Overridable)
         .since(V5).editable().flag("local-bytes")
-        .help("Offload the oldest messages beyond this size per shard to the cluster's tier; `none` removes the limit")
+        .help("Offload the oldest messages beyond this size per shard to the cluster's tier; `none` removes the limit. \
+            An upload starts as with --local-age, or when the shard has twice this size")
         .slot(|s| Slot::Size(&mut s.local_bytes)).form(17, "Local size per shard", "The excess moves to the tier")
         .lines(&[line(InfoLimits, 6, "local bytes", "{} per shard"), line(ConsoleLimits, 5, "Local size per shard", "{}")]),
     option!(explicit_shards).mirror(Required)
@@ -191,7 +194,9 @@ pub const STREAM: &[Row] = &[
     option!(kafka_config, |s| Value::Pairs(&s.kafka_config)).mirror(Confirmed).since(V6).editable(),
     option!(compact_by_key).mirror(Required)
         .since(V6).editable().flag("compact-by-key")
-        .help("With --compact-after, compare keys instead of subjects, as a new stream does. Cannot be undone")
+        .help("With --compact-after, compare keys instead of subjects, as a new stream does. Needs a Kafka \
+            topic or a single shard, and cannot be undone. Until then, an older stream rejects a message whose key is \
+            not part of its subject")
         .lines(&[line(InfoFeatures, 16, "compacted by", "key"), line(ConsoleLimits, 8, "Compacted by", "key")]),
     // Set by an edit that adds shards.
     option!(hashed_shards, |s| nonzero(s.hashed_shards, Plain)).mirror(Required)

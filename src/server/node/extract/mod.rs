@@ -21,6 +21,13 @@ use crate::storage::{BatchId, OpenError, StateDb, StorageError};
 use crate::wire::{internal as pb, v1};
 
 /// Export the readable messages from the data directory of a node that cannot start
+///
+/// The command lists the unreadable sequences. It reads offloaded messages with the `AWS_*` variables of its
+/// environment.
+///
+/// After a crash, the last messages are only in the Raft log, and go to files that end in `.log.jsonl`. Those files can
+/// include rejected, repeated and unacknowledged messages. The last deletions and acks are then not applied either, so
+/// any file can contain deleted messages.
 #[derive(Debug, Args)]
 pub struct ExtractArgs {
     /// Data directory of a stopped node; only its lock file is changed
