@@ -50,12 +50,17 @@ fn metrics_reference_is_up_to_date() {
 fn limits_reference_is_up_to_date() {
     let mut page = String::from(
         "# Limits\n\nThe server's fixed limits, as reported by `GetServerInfo` and `mainstem info --limits`. \
-         Generated from `src/protocol/model/limits.rs`.\n\n| name | value | description |\n|---|---|---|\n",
+         This page is generated from `src/protocol/model/limits.rs`, which also gives the reason for each value.\n\n\
+         | name | value | description |\n|---|---|---|\n",
     );
     for Limit { name, value, why } in LIMITS {
-        page += &format!("| `{name}` | {value} | {why} |\n");
+        let summary = why
+            .split_once(". ")
+            .map_or(why.trim_end_matches('.'), |(first, _)| first);
+        page += &format!("| `{name}` | {value} | {summary} |\n");
     }
-    page += "\nThe size limits are ordered: message ≤ batch ≤ entry ≤ gRPC message. This is checked at compile time.\n";
+    page += "\ngRPC clients accept responses of 4 MiB by default. Raise that limit to read messages within 1 KiB of \
+             `message_bytes_max`.\n";
     in_sync("docs/reference/limits.md", &page);
 }
 

@@ -1,31 +1,44 @@
 //! Checks that `docs/reference/errors.md` lists every error reason, and that every reason is used.
 
 use mainstem::base::RetryClass;
-use mainstem::base::reason;
+use mainstem::base::reason::{self, Reason};
 use mainstem::frontend::grpc::grpc_code;
 use mainstem::wire::code_name;
 
 use super::docs_sync::{in_sync, root, sources};
 
-const TABLE: &str = "| reason | code | retry | what it means, what to do |\n|---|---|---|---|\n";
+const GENERATED: &str = "<!-- The rest is generated from src/core/base/reason.rs. -->\n";
+
+/// The tables of the page, each with the retry class of its reasons. `None` stands for the reasons that have two.
+const TABLES: [(&str, Option<RetryClass>); 4] = [
+    ("Class `did_not_happen`", Some(RetryClass::DidNotHappen)),
+    ("Class `may_have_happened`", Some(RetryClass::MayHaveHappened)),
+    ("Class `cannot_work`", Some(RetryClass::CannotWork)),
+    ("Class given by the error's `retry`", None),
+];
 
 #[test]
 fn error_reference_is_up_to_date() {
     const PAGE: &str = "docs/reference/errors.md";
     let page = std::fs::read_to_string(root().join(PAGE)).unwrap();
-    let (text, _) = page.split_once(TABLE).expect("the page has the table's header");
-    let mut expected = format!("{text}{TABLE}");
-    for reason in reason::ALL {
-        let retry = match reason.or {
-            Some(_) => "see `retry`",
-            None => reason.retry.as_str(),
-        };
-        let classes = std::iter::once(reason.retry).chain(reason.or);
-        let mut codes = Vec::from_iter(classes.map(|class| code_name(grpc_code(reason.status_code(class)))));
-        codes.dedup();
-        let (word, code, meaning) = (reason.word, codes.join(" or "), reason.meaning);
-        expected += &format!("| `{word}` | {code} | {retry} | {meaning} |\n");
+    let (text, _) = page.split_once(GENERATED).expect("the page has the marker");
+    let mut expected = format!("{text}{GENERATED}");
+    for (title, class) in TABLES {
+        expected += &format!("\n### {title}\n\n| reason | code | meaning |\n|---|---|---|\n");
+        let is_in_table = |reason: &&Reason| reason.or.is_none().then_some(reason.retry) == class;
+        for reason in reason::ALL.iter().filter(is_in_table) {
+            let classes = std::iter::once(reason.retry).chain(reason.or);
+            let mut codes = Vec::from_iter(classes.map(|class| code_name(grpc_code(reason.status_code(class)))));
+            codes.dedup();
+            let (word, code, meaning) = (reason.word, codes.join(" or "), reason.meaning);
+            expected += &format!("| `{word}` | {code} | {meaning} |\n");
+        }
     }
+    assert!(
+        reason::ALL
+            .iter()
+            .all(|r| expected.contains(&format!("| `{}` |", r.word)))
+    );
     in_sync(PAGE, &expected);
 }
 

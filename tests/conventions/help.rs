@@ -99,6 +99,16 @@ fn short_help_has_examples_and_the_common_flags() {
     assert!(!long.contains("--tls-ca") && stdout(&["--help"]).contains("--tls-ca"));
 }
 
+/// The reference page leaves the details of a setting to `--help`.
+#[test]
+fn only_long_help_has_the_details_of_a_setting() {
+    let words = |flag| Vec::from_iter(stdout(&["server", flag]).split_whitespace().map(str::to_owned)).join(" ");
+    let (summary, detail) = ("as its first member", "does not create a second cluster");
+    let (short, long) = (words("-h"), words("--help"));
+    assert!(short.contains(summary) && !short.contains(detail), "{short}");
+    assert!(long.contains(summary) && long.contains(detail), "{long}");
+}
+
 #[test]
 fn second_spellings_work_but_are_not_taught() {
     for (page, hidden, line) in [

@@ -102,13 +102,12 @@ metric_table! {
     RAFT_LED_GROUPS = "raft_led_groups", Gauge, "groups", [],
         "Raft groups that this node leads.";
     RAFT_LEADERLESS_GROUPS = "raft_leaderless_groups", Gauge, "groups", [],
-        "Raft groups whose replica on this node has no known leader. Alert if this stays above 0.";
+        "Raft groups whose replica on this node has no known leader.";
     RAFT_NO_QUORUM_GROUPS = "raft_no_quorum_groups", Gauge, "groups", [],
-        "Raft groups led by this node in which no quorum has responded for one second. They cannot accept publishes. \
-         Alert if this stays above 0.";
+        "Raft groups led by this node in which no quorum has responded for one second. They cannot accept publishes.";
     RAFT_UNDER_REPLICATED_GROUPS = "raft_under_replicated_groups", Gauge, "groups", [],
         "Raft groups led by this node in which a voter is unresponsive or is lagging by more than the most recent \
-         publishes. Alert if this stays above 0.";
+         publishes.";
     RAFT_REPLICA_LAG_ENTRIES = "raft_replica_lag_entries", Gauge, "entries", [],
         "Lag of the slowest replica, over all Raft groups that this node leads.";
     RAFT_LOG_ENTRIES = "raft_log_entries", Gauge, "entries", [],
@@ -177,11 +176,10 @@ metric_table! {
     GATEWAY_WANTED_LINKS = "gateway_wanted_links", Gauge, "links", [],
         "Links to other clusters that should be connected, because they have an address and are not paused.";
     GATEWAY_OPEN_LINKS = "gateway_open_links", Gauge, "links", [],
-        "Links to other clusters that are connected. Alert if this is below `mainstem_gateway_wanted_links`.";
+        "Links to other clusters that are connected.";
     MIRROR_BEHIND_SECONDS = "gateway_mirror_behind_seconds", Gauge, "seconds", ["stream"],
         "For each mirror that this node replicates: its lag behind the origin, or the time since the origin last \
-         responded. Infinite if another cluster has taken over the stream, or if a source cannot be read. Alert on \
-         high values.";
+         responded. Infinite if another cluster has taken over the stream, or if a source cannot be read.";
     SOURCE_MISSING_MESSAGES = "gateway_source_missing_messages", Gauge, "messages", ["stream"],
         "For each stream whose sources this node reads: the number of source messages that have not been processed \
          yet.";
@@ -190,8 +188,7 @@ metric_table! {
     NODE_START_TIME_SECONDS = "node_start_time_seconds", Gauge, "seconds", [],
         "Start time of the node, in seconds since the Unix epoch.";
     NODE_CERTIFICATE_EXPIRY_SECONDS = "node_certificate_expiry_seconds", Gauge, "seconds", [],
-        "Expiry time of the node's TLS certificate, in seconds since the Unix epoch. Absent without TLS. Alert \
-         several days in advance.";
+        "Expiry time of the node's TLS certificate, in seconds since the Unix epoch. Absent without TLS.";
     NODE_CLOCK_DISAGREEMENT_SECONDS = "node_clock_disagreement_seconds", Gauge, "seconds", [],
         "Offset of the wall clock from the time that this node has kept since it started. Positive if the wall clock \
          is ahead.";
@@ -231,7 +228,7 @@ metric_table! {
         "Estimated size of the live data in `log/`, `state/` and `payload/`. The rest can be reclaimed.";
     STORAGE_SPACE_LOW = "storage_space_low", Gauge, "state", [],
         "1 while free disk space is low, otherwise 0. Publishes may still succeed, for example if another node leads \
-         the shard. Alert on 1.";
+         the shard.";
     STORAGE_BLOB_GARBAGE_BYTES = "storage_blob_garbage_bytes", Gauge, "bytes", [],
         "Bytes in blob and payload files that belong to deleted messages.";
     STORAGE_RECLAIM_PASSES_TOTAL = "storage_reclaim_passes_total", Counter, "passes", [],
@@ -241,7 +238,7 @@ metric_table! {
     STORAGE_DAMAGE_FOUND_TOTAL = "storage_damage_found_total", Counter, "records", ["area"],
         "Corrupt records detected, by database: `log` or `state`.";
     STORAGE_DAMAGED_BATCHES = "storage_damaged_batches", Gauge, "batches", [],
-        "Batches that this node cannot read and has not repaired yet. Alert if it stays above 0.";
+        "Batches that this node cannot read and has not repaired yet.";
     STORAGE_REPAIRED_BATCHES_TOTAL = "storage_repaired_batches_total", Counter, "batches", [],
         "Unreadable batches that were replaced with another replica's copy.";
     STORAGE_TIER_REQUESTS_TOTAL = "storage_tier_requests_total", Counter, "requests", ["action", "result"],
@@ -284,7 +281,7 @@ metric_table! {
          `namespace_bytes`.";
     CONTROL_OVERDUE_BACKUPS = "control_overdue_backups", Gauge, "backups", [],
         "Backups whose last successful run is older than their interval plus a tenth of it. Every node reports the \
-         same backups. Alert if this is above 0.";
+         same backups.";
     AUDIT_PENDING_EVENTS = "audit_pending_events", Gauge, "events", [],
         "Audit events that are in the catalog and have not been written to the audit stream yet. Every node reports \
          the same queue.";
@@ -443,41 +440,36 @@ pub fn reference() -> String {
         "# Metrics\n\n\
          Metrics are served in the Prometheus text format at `/metrics` on the Prometheus listener \
          (`--prometheus-listen-on`), or on the monitor listener if there is no Prometheus listener.\n\n\
-         Names have the form `mainstem_<area>_<noun>_<unit>[_total]`.\n\n\
-         No metric is labelled by subject or address. At `/metrics`, only the mirror and source metrics are labelled by \
-         stream.\n\n\
+         Names have the form `mainstem_<area>_<noun>_<unit>[_total]`. No metric is labelled by subject or address. \
+         [Alerts](../operate/alerts.md) lists the conditions to alert on.\n\n\
          <!-- Generated from src/core/base/metric_names.rs by `UPDATE_DOCS=1 cargo test --workspace --test conventions docs_sync`. -->\n\n",
     );
     write_table(&mut page, ALL);
     page += "\n## Streams and consumers\n\n\
          These metrics are served at `/metrics/streams`. Each node reports the shards that it \
-         leads, so use `sum` over all nodes unless the description says otherwise. See \
-         [Monitoring](../operate/monitoring.md#stream-and-consumer-metrics).\n\n";
+         leads, so use `sum` over all nodes unless the description says otherwise. Rates stay correct when leaders \
+         move, but a sum of gauges can count a shard twice or miss it for one scrape. A shard without a quorum has no \
+         gauges, and the audit stream is not listed.\n\n\
+         Beyond 1,000 streams or consumers, a node prefers nearly full, active and large streams, and stalled or \
+         backlogged consumers. Counting filtered backlogs takes at most 2% of a core, and 500 ms per scrape.\n\n";
     write_table(&mut page, PER_STREAM);
     page
 }
 
 fn write_table(page: &mut String, metrics: &[Metric]) {
-    *page += "| name | kind | unit | labels | description |\n|---|---|---|---|---|\n";
+    *page += "| name | kind and labels | description |\n|---|---|---|\n";
     let mut metrics: Vec<_> = metrics.iter().collect();
     metrics.sort_by_key(|metric| metric.name);
     for Metric {
         name,
         kind,
-        unit,
         labels,
         help,
-        constant: _,
+        ..
     } in metrics
     {
-        let labels: Vec<_> = labels.iter().map(|label| format!("`{label}`")).collect();
-        writeln!(
-            page,
-            "| `{name}` | {} | {unit} | {} | {help} |",
-            kind.as_str(),
-            labels.join(", ")
-        )
-        .expect("writing to a String cannot fail");
+        let labels = String::from_iter(labels.iter().map(|label| format!(", `{label}`")));
+        writeln!(page, "| `{name}` | {}{labels} | {help} |", kind.as_str()).expect("writing to a String cannot fail");
     }
 }
 

@@ -1,4 +1,19 @@
 //! How values, delete markers and locks are stored as messages. See `docs/reference/buckets.md`.
+//!
+//! A client can also share a lock without `AcquireLock`, through publishes and its own monotonic clock:
+//!
+//! 1. Cap the lease at the bucket's `limits.max_age_us`, as `GetStream` reports it in the region that writes the
+//!    bucket. Otherwise the value can expire while the lock is held.
+//! 2. Poll the key 20 times per lease period, and at least once a second. The lock is free if the key has no value, or
+//!    if its revision has not changed for the holder's `lease_ms`.
+//! 3. Publish the lock value conditionally, on the revision from the last poll, or on 0 if that poll found no message.
+//!    The response gives the fencing token. Poll and acquire again if the response is lost, or if two thirds of the
+//!    lease have passed since the poll began.
+//! 4. Five times per lease period, publish the same value conditionally, on the revision of the last write. If that
+//!    fails and the key still has the value, an earlier response was lost, so renew on the key's current revision.
+//! 5. The lock is lost if the key has another value, or when two thirds of the lease have passed since the last
+//!    successful write was sent.
+//! 6. To release the lock, publish a `DEL` marker conditionally, on the revision of the last write.
 
 use std::time::Duration;
 

@@ -10,7 +10,7 @@ pub struct Limit {
     pub name: &'static str,
     /// The value, in the unit given by the name, or else a count.
     pub value: u64,
-    /// A description of the limit and the reason for its value.
+    /// A description of the limit, followed by the reason for its value. The reference page has only the first sentence.
     pub why: &'static str,
 }
 
@@ -50,8 +50,8 @@ limits! {
         the maximum size and is replicated in one gRPC message.";
     GRPC_MESSAGE_BYTES_MAX: usize = 16 * MIB, "grpc_message_bytes_max", "Size of a gRPC message that a listener sends or accepts.";
     REQUEST_VALUES_MAX: usize = 200_000, "request_values_max", "Fields and list items per request, apart from the acks of `ConsumeSession`. Bounds the memory for decoding.";
-    ENTRY_WORK_MAX: u32 = 24_576, "entry_work_max", "Estimated work at which a log entry stops accepting batches. A \
-        unit is roughly a microsecond: a message ID counts 1, a subject 2, and a bucket key 10 plus its history.";
+    ENTRY_WORK_MAX: u32 = 24_576, "entry_work_max", "Estimated work at which a log entry stops accepting batches, in \
+        units of roughly a microsecond. A message ID counts 1, a subject 2, and a bucket key 10 plus its history.";
     IN_FLIGHT_WORK_MAX: u32 = 65_536, "in_flight_work_max", "Unapplied work at which a shard stops proposing \
         entries, because the other streams in its Raft group queue behind it.";
     BATCH_WORK_MAX: u32 = 150_000, "batch_work_max", "Estimated work above which the producer of a divisible batch is asked to split it.";
@@ -85,8 +85,8 @@ limits! {
     REMOTES_MAX: usize = 16, "remotes_max", "Links to other clusters. Every node keeps a connection to each linked cluster.";
     REMOTE_ADDRESSES_MAX: usize = 8, "remote_addresses_max", "Addresses per linked cluster. One reachable address is enough to discover the others.";
     POOL_GROUPS_MAX: u32 = 256, "pool_groups_max", "Raft groups shared by ordinary streams. Each group uses tasks and memory.";
-    DEDICATED_GROUPS_PER_NODE_MAX: u32 = 512, "dedicated_groups_per_node_max", "Single-shard Raft groups per node. \
-        They host dedicated streams, and streams whose replica count or placement was changed. An idle group uses \
+    DEDICATED_GROUPS_PER_NODE_MAX: u32 = 512, "dedicated_groups_per_node_max", "Single-shard Raft groups per node, \
+        which host dedicated streams, and streams whose replica count or placement was changed. An idle group uses \
         up to 2 MiB and some CPU time.";
     MAX_AGE_MIN_US: u64 = 100_000, "max_age_min_us", "Smallest age limit (100 ms). With a shorter limit, the leader would propose expiry continuously.";
     DUPLICATE_WINDOW_DEFAULT_US: u64 = 120_000_000, "duplicate_window_default_us", "Default deduplication window (2 minutes).";
@@ -111,7 +111,7 @@ limits! {
     ACK_WAIT_DEFAULT_US: u64 = 30_000_000, "ack_wait_default_us", "Default ack wait (30 seconds).";
     DELIVERY_TIME_MIN_US: u64 = 100_000, "delivery_time_min_us", "Time that a message has to reach the application \
         (100 ms), even if its ack wait is shorter. An ack wait below the commit latency would otherwise deliver nothing.";
-    DEAD_REASON_BYTES_MAX: usize = 256, "dead_reason_bytes_max", "Length of the reason that a client attaches to a dead letter. Longer reasons are truncated.";
+    DEAD_REASON_BYTES_MAX: usize = 256, "dead_reason_bytes_max", "Length of the reason that a client attaches to a dead letter; longer reasons are truncated.";
     DEAD_REASONS_MAX: usize = 1_000, "dead_reasons_max", "Dead letter reasons that a consumer keeps in memory per shard. Those of the latest messages are kept.";
     BACKOFF_MAX: usize = 256, "backoff_max", "Steps in a consumer's backoff list, which has one ack wait per delivery attempt.";
 
@@ -136,7 +136,7 @@ limits! {
     NAMESPACE_QUOTAS_MAX: usize = 1_000, "namespace_quotas_max", "Namespaces that have a quota. They are listed in one response.";
     AUDIT_PENDING_MAX: usize = 10_000, "audit_pending_max", "Audit events that the catalog holds until they are in the \
         audit stream. At the limit, it rejects most changes that users request.";
-    AUDIT_EVENT_BYTES_MAX: usize = 4_096, "audit_event_bytes_max", "Size of the details of an audit event. Longer details are truncated.";
+    AUDIT_EVENT_BYTES_MAX: usize = 4_096, "audit_event_bytes_max", "Size of the details of an audit event; longer details are truncated.";
 
     // ---- admin
     REQUEST_MEMORY_US: u64 = 600_000_000, "request_memory_us", "How long the response to a request ID is cached for retries (10 minutes).";

@@ -43,7 +43,7 @@ def test_metrics_and_labels_exist() -> None:
     """The reference page is generated from the server's table of metrics."""
     reference = (ROOT / "docs/reference/metrics.md").read_text()
     labels: dict[str, set[str]] = {}
-    for name, kind, listed in re.findall(r"^\| `(mainstem_\w+)` \| (\w+) \| \w+ \| (.*?) \|", reference, re.MULTILINE):
+    for name, kind, listed in re.findall(r"^\| `(mainstem_\w+)` \| (\w+)(.*?) \|", reference, re.MULTILINE):
         for suffix in ["_bucket", "_sum", "_count"] if kind == "histogram" else [""]:
             labels[name + suffix] = {"cluster", "instance", "job", "le", *re.findall(r"\w+", listed)}
 

@@ -45,19 +45,20 @@ impl Args for ServerArgs {
 }
 
 fn flag(setting: &'static Setting) -> Arg {
-    let help = format!(
-        "{} [env: {}] [default: {}]",
-        setting.help.trim_end_matches('.'),
-        setting.env,
-        setting.default_text()
-    );
-    let arg = Arg::new(setting.flag)
+    let describe = |text: &str| {
+        let (env, default) = (setting.env, setting.default_text());
+        format!("{} [env: {env}] [default: {default}]", text.trim_end_matches('.'))
+    };
+    let mut arg = Arg::new(setting.flag)
         .long(setting.flag)
         .alias(setting.alias())
         .value_name(setting.kind.placeholder())
         .value_parser(ValueParser::string())
         .help_heading(setting.section)
-        .help(help);
+        .help(describe(setting.summary()));
+    if setting.help != setting.summary() {
+        arg = arg.long_help(describe(setting.help));
+    }
     if setting.kind == Kind::Switch {
         // Accept `--insecure`, `--insecure true` and `--insecure=true`.
         return arg.num_args(0..=1).default_missing_value("true");

@@ -21,6 +21,7 @@ pub struct Setting {
     pub kind: Kind,
     /// Inclusive bounds, in the same syntax as the value.
     pub range: Option<(&'static str, &'static str)>,
+    /// The text for `--help`. The reference page and `-h` have only its first paragraph.
     pub help: &'static str,
     set: fn(&mut Config, &str) -> Result<(), ValueError>,
     show: fn(&Config) -> Option<String>,
@@ -47,12 +48,21 @@ impl Setting {
         (self.flag == "cluster-name").then_some("cluster")
     }
 
-    /// Describes the accepted values, for errors and the reference page.
-    pub fn allowed(&self) -> String {
-        match self.range {
-            Some((low, high)) => format!("{low} to {high}"),
-            None => self.kind.allowed(),
+    /// Returns the first paragraph of the help text.
+    pub fn summary(&self) -> &'static str {
+        self.help.lines().next().unwrap_or_default()
+    }
+
+    /// Describes the accepted values for the reference page, unless its introduction covers them.
+    pub fn allowed(&self) -> Option<String> {
+        if let Some((low, high)) = self.range {
+            return Some(format!("{low} to {high}"));
         }
+        let is_common = matches!(
+            self.kind,
+            Kind::Text | Kind::Path | Kind::Address | Kind::Hosts | Kind::Switch
+        );
+        (!is_common).then(|| self.kind.allowed())
     }
 
     /// Returns the default value as shown in help texts and the reference page.
@@ -160,50 +170,59 @@ settings! {
     node.zone: Option<String>, "zone", "MAINSTEM_ZONE", None,
         "Failure domain of the node, such as a rack or an availability zone. Replicas are spread across zones.";
     node.scale: u32, "scale", "MAINSTEM_SCALE", Some(("1", "32")),
-        "Multiplies the defaults of raft.pool_groups, storage.block_cache, limits.publish_memory and limits.read_memory, the \
-         cache of recent batches, and the background jobs. By default, it is 1 for each 4 cores and 4 GiB of memory, from 1 to 8.";
+        "Multiplies the defaults of raft.pool_groups, storage.block_cache, limits.publish_memory and \
+         limits.read_memory, the cache of recent batches, and the background jobs. By default, it is 1 for each 4 \
+         cores and 4 GiB of memory, from 1 to 8.\n\n\
+         A container's own limits count, but not those of a parent cgroup, such as an ECS task.";
 
     node.tags: Option<Tags>, "tags", "MAINSTEM_TAGS", None,
-        "Labels for placement, as comma-separated KEY=VALUE pairs, such as disk=ssd,rack=7. Streams select them with `stream create --placement tag:disk=ssd`.";
+        "Labels for placement, as comma-separated KEY=VALUE pairs, such as disk=ssd,rack=7.\n\n\
+         Streams select them with `stream create --placement tag:disk=ssd`.";
 
     cluster.name: String, "cluster-name", "MAINSTEM_CLUSTER_NAME", None,
         "Cluster name; `--cluster` is an alias. Nodes with a different cluster name cannot join.";
     cluster.bootstrap: bool, "bootstrap", "MAINSTEM_BOOTSTRAP", None,
-        "Create a new cluster with this node as its first member. With --join, the cluster is created only if this \
-         node is listed there and every listed node confirms that no cluster exists. Both flags can then stay in a \
-         unit file, and a node that lost its disk does not create a second cluster. Has no effect if the data \
-         directory already belongs to a cluster.";
+        "Create a new cluster with this node as its first member.\n\n\
+         With --join, the cluster is created only if this node is listed there and every listed node confirms that \
+         no cluster exists. Both flags can then stay in a unit file, and a node that lost its disk does not create \
+         a second cluster. Has no effect if the data directory already belongs to a cluster.";
     cluster.join: Option<Addresses>, "join", "MAINSTEM_JOIN", None,
-        "Join a cluster through any of these peer addresses; the list may include this node. If the data directory \
-         already belongs to a cluster, the addresses are used only to find nodes whose address has changed.";
+        "Join a cluster through any of these peer addresses; the list may include this node.\n\n\
+         If the data directory already belongs to a cluster, the addresses are used only to find nodes whose \
+         address has changed.";
     cluster.rejoin: bool, "rejoin", "MAINSTEM_REJOIN", None,
-        "Rejoin as a new member if the node starts with an empty data directory, or with that of a removed node. An \
-         offline member with the same name and peer address is removed first, but only if every Raft group with data \
-         keeps an up-to-date quorum. Existing data is moved aside, not deleted.";
+        "Rejoin as a new member if the node starts with an empty data directory, or with that of a removed node.\n\n\
+         An offline member with the same name and peer address is removed first, but only if every Raft group with \
+         data keeps an up-to-date quorum. Existing data is moved aside, not deleted.";
     cluster.discovery: Discovery, "discovery", "MAINSTEM_DISCOVERY", None,
-        "With `mdns`, the node announces itself on the local network and finds the nodes that have the same cluster \
-         name and token, so --join is not needed. Requires a token of at least 32 bytes.";
+        "With `mdns`, the node announces `_mainstem._tcp.local.` and finds the nodes that have the same cluster \
+         name and token, so --join is not needed. Requires a token of at least 32 bytes.\n\n\
+         The announcement has the text records `cluster`, `peer` and `member`, and nothing derived from the token.";
     cluster.bootstrap_expect: Option<u32>, "bootstrap-expect", "MAINSTEM_BOOTSTRAP_EXPECT", Some(("2", "64")),
         "With --discovery: create a cluster once this many nodes with the same value have found each other and no \
-         cluster exists. Set it to the number of initial nodes. A node without it only joins. Has no effect if the \
+         cluster exists. Set it to the number of initial nodes.\n\n\
+         A node without it only joins. A node with admin_key_file is preferred as the creator. Has no effect if the \
          data directory already belongs to a cluster.";
     cluster.token_file: Option<PathBuf>, "token-file", "MAINSTEM_TOKEN_FILE", None,
         "File with the cluster's shared secret, which must be the same on every node. Any node that has the secret \
-         can join. Required unless all nodes listen on loopback. Such a cluster generates the file `token` in its data \
-         directories, and gives it to joining nodes until the cluster is closed.";
+         can join. Required unless all nodes listen on loopback.\n\n\
+         Such a cluster generates the file `token` in its data directories, and gives it to joining nodes until the \
+         cluster is closed.";
     cluster.token_optional: bool, "token-optional", "MAINSTEM_TOKEN_OPTIONAL", None,
-        "Also accept peers that have no token, so that a running cluster can get its first token one node at a time. \
+        "Also accept peers that have no token, so that a running cluster can get its first token one node at a \
+         time.\n\n\
          Allowed only with a loopback peer address. Remove it once every node has the token.";
     cluster.admin_key_file: Option<PathBuf>, "admin-key-file", "MAINSTEM_ADMIN_KEY_FILE", None,
         "File with an API key from `mainstem key generate`. A new cluster or standalone node starts closed, and the \
-         key belongs to the user `admin`. The file is read only when the cluster is created, and can be deleted \
-         afterwards. Without it, a new node with a client listener beyond loopback generates `admin.key` in its data \
-         directory, and also starts closed.";
+         key belongs to the user `admin`.\n\n\
+         The file is read only when the cluster is created, and can be deleted afterwards. Without it, a new node \
+         with a client listener beyond loopback generates `admin.key` in its data directory, and also starts \
+         closed.";
     cluster.allow_open: bool, "allow-open", "MAINSTEM_ALLOW_OPEN", None,
         "Serve clients beyond loopback although the cluster is not closed. Anyone who can connect can then read and \
          delete all streams. `mainstem dev` enables this.";
     cluster.recover_admin: Option<PathBuf>, "recover-admin", "MAINSTEM_RECOVER_ADMIN", None,
-        "File with a new API key to give to the user `admin` at this start, if all administrators' keys are lost. \
+        "File with a new API key to give to the user `admin` at this start, if all administrators' keys are lost.\n\n\
          The change is audited. Each key is added only once, so a restart does not restore it after it is revoked.";
     cluster.replace_after: Duration, "replace-after", "MAINSTEM_REPLACE_AFTER", Some(("1s", "30days")),
         "With --bootstrap: how long a node may be unreachable before its replicas are rebuilt on others. Read once, when the cluster is created; change it later with `mainstem cluster set replace-after=DURATION`.";
@@ -227,13 +246,14 @@ settings! {
     listen.prometheus: Option<SocketAddr>, "prometheus-listen-on", "MAINSTEM_PROMETHEUS_LISTEN_ON", None,
         "Separate plain HTTP address for Prometheus metrics. If not set, the monitor listener serves them.";
     listen.ports_file: Option<PathBuf>, "ports-file", "MAINSTEM_PORTS_FILE", None,
-        "JSON file that lists the bound addresses and the process id. It is written when the node is ready, and \
-         removed when it stops.";
+        "JSON file that lists the bound addresses and the process id.\n\n\
+         It is written when the node is ready, and removed when it stops.";
     listen.insecure: bool, "insecure", "MAINSTEM_INSECURE", None,
         "Allow listening on non-loopback addresses without TLS.";
     listen.insecure_monitoring: bool, "insecure-monitoring", "MAINSTEM_INSECURE_MONITORING", None,
         "Allow only the monitor and Prometheus listeners on non-loopback addresses. They serve health, status and \
-         metrics over plain HTTP and without authentication. A closed cluster omits the names of streams and consumers.";
+         metrics over plain HTTP and without authentication.\n\n\
+         A closed cluster omits the names of streams and consumers.";
 
     tls.cert: Option<PathBuf>, "tls-cert", "MAINSTEM_TLS_CERT", None,
         "Certificate chain of the server. Enables TLS.";
@@ -249,8 +269,9 @@ settings! {
     console.enabled: bool, "console", "MAINSTEM_CONSOLE", None,
         "Serve the web console on the client port.";
     console.hosts: Option<HostNames>, "console-hosts", "MAINSTEM_CONSOLE_HOSTS", None,
-        "Additional host names that clients may use for the console, the HTTP API and the monitoring ports, such as the \
-         name of a load balancer. Loopback and advertised addresses are always accepted.";
+        "Additional host names that clients may use for the console, the HTTP API and the monitoring ports, such as \
+         the name of a load balancer. Loopback and advertised addresses are always accepted.\n\n\
+         The monitoring ports also accept IP addresses, names without a dot, and all probes.";
     console.descriptor_set: Option<PathBuf>, "descriptor-set", "MAINSTEM_DESCRIPTOR_SET", None,
         "File from `protoc --include_imports --descriptor_set_out`. With it, the console shows protobuf fields by name in \
          streams whose metadata has `protobuf-type`.";
@@ -284,11 +305,11 @@ settings! {
     nats.connections_max: u32, "nats-connections-max", "MAINSTEM_NATS_CONNECTIONS_MAX", Some(("1", "1000000")),
         "Maximum number of NATS client connections, including those over WebSocket.";
     nats.pending_max: ByteSize, "nats-pending-max", "MAINSTEM_NATS_PENDING_MAX", Some(("16MiB", "64GiB")),
-        "Maximum size of the messages that are waiting for one NATS client or route. At the limit, a client is \
-         disconnected as a slow consumer, and a route drops messages.";
+        "Maximum size of the messages that are waiting for one NATS client or route.\n\n\
+         At the limit, a client is disconnected as a slow consumer, and a route drops messages.";
     nats.pending_memory: ByteSize, "nats-pending-memory", "MAINSTEM_NATS_PENDING_MEMORY", Some(("16MiB", "64GiB")),
-        "Memory for NATS messages that are waiting to be sent. At the limit, the clients with the largest backlogs are \
-         disconnected.";
+        "Memory for NATS messages that are waiting to be sent.\n\n\
+         At the limit, the clients with the largest backlogs are disconnected.";
 
     kafka.listen: Option<SocketAddr>, "kafka-listen", "MAINSTEM_KAFKA_LISTEN", None,
         "Address for Kafka clients, such as 127.0.0.1:9092. If not set, this node accepts none.";
@@ -300,12 +321,13 @@ settings! {
     kafka.partitions: u32, "kafka-partitions", "MAINSTEM_KAFKA_PARTITIONS", Some(("1", "1024")),
         "Number of partitions of a new topic that specifies none.";
     kafka.retention: Duration, "kafka-retention", "MAINSTEM_KAFKA_RETENTION", Some(("1s", "100years")),
-        "Age limit of a new topic that specifies none. Use the same value on every node. Existing topics keep their limit.";
+        "Age limit of a new topic that specifies none.\n\n\
+         Use the same value on every node. Existing topics keep their limit.";
     kafka.connections_max: u32, "kafka-connections-max", "MAINSTEM_KAFKA_CONNECTIONS_MAX", Some(("1", "1000000")),
         "Maximum number of Kafka client connections.";
 
     gateway.listen: Option<SocketAddr>, "gateway-listen", "MAINSTEM_GATEWAY_LISTEN", None,
-        "Address for nodes of other clusters. If not set, this node makes only outgoing gateway connections.";
+        "Address for nodes of other clusters. If not set, this node makes only outgoing connections to them.";
     gateway.advertise: Option<Addresses>, "gateway-advertise", "MAINSTEM_GATEWAY_ADVERTISE", None,
         "Address that other clusters use to reach this node. If not set, the listen address is used.";
     gateway.cert: Option<PathBuf>, "gateway-cert", "MAINSTEM_GATEWAY_CERT", None,
@@ -319,8 +341,8 @@ settings! {
         "Allow a gateway listener without certificates in a closed cluster. Anyone who can connect then has the rights of \
          every linked cluster. `mainstem dev` enables this.";
     gateway.remotes: Option<super::Remotes>, "gateway-remotes", "MAINSTEM_GATEWAY_REMOTES", None,
-        "Clusters to link to. Each link is added once; change or remove it afterwards with `mainstem gateway`. The \
-         entry for this cluster is ignored, so all regions can share one list. `share=names,users` sets the \
+        "Clusters to link to. Each link is added once; change or remove it afterwards with `mainstem gateway`.\n\n\
+         The entry for this cluster is ignored, so all regions can share one list. `share=names,users` sets the \
          sharing options of a new link, and `protect=PATTERN,...` creates its region policy.";
 
     limits.publish_memory: ByteSize, "publish-memory", "MAINSTEM_PUBLISH_MEMORY", Some(("16MiB", "3GiB")),
@@ -331,24 +353,28 @@ settings! {
         "Number of message IDs that all replicas on the node keep in memory; see docs/reference/memory.md.";
     limits.connections_max: u32, "connections-max", "MAINSTEM_CONNECTIONS_MAX", Some(("1", "100000")),
         "Maximum number of client connections. Requests on further connections are rejected with \
-         `TOO_MANY_CONNECTIONS`.";
+         `TOO_MANY_CONNECTIONS`.\n\n\
+         A node reserves half of its open-file limit, up to 32,768, for its store, and lowers its connection limits \
+         to fit the rest.";
     limits.connection_requests_max: u32, "connection-requests-max", "MAINSTEM_CONNECTION_REQUESTS_MAX", Some(("1", "100000")),
         "Maximum number of concurrent requests and sessions on one connection.";
     limits.stream_window: ByteSize, "stream-window", "MAINSTEM_STREAM_WINDOW", Some(("64KiB", "1GiB")),
         "HTTP/2 flow-control window per request or session: the bytes that a client may send before the node has \
          read them.";
     limits.connection_window: ByteSize, "connection-window", "MAINSTEM_CONNECTION_WINDOW", Some(("64KiB", "1GiB")),
-        "HTTP/2 flow-control window per connection. Values below 1MiB are raised to 1MiB.";
+        "HTTP/2 flow-control window per connection.\n\n\
+         Values below 1MiB are raised to 1MiB.";
     limits.sessions_max: u32, "sessions-max", "MAINSTEM_SESSIONS_MAX", Some(("1", "1000000")),
-        "Maximum number of concurrent publish and read sessions across all connections. Readers cannot use the \
-         last eighth.";
+        "Maximum number of concurrent publish and read sessions across all connections.\n\n\
+         Readers cannot use the last eighth.";
 
     storage.log_write_buffer: ByteSize, "storage-log-write-buffer", "MAINSTEM_STORAGE_LOG_WRITE_BUFFER", Some(("16MiB", "4GiB")),
-        "Size of a write buffer of the Raft log database; there are at most two. Keep it several times larger than \
-         state_write_buffer, so that most log entries are purged before they are flushed.";
+        "Size of a write buffer of the Raft log database; there are at most two.\n\n\
+         Keep it several times larger than state_write_buffer, so that most log entries are purged before they are \
+         flushed.";
     storage.state_write_buffer: ByteSize, "storage-state-write-buffer", "MAINSTEM_STORAGE_STATE_WRITE_BUFFER", Some(("4MiB", "4GiB")),
-        "Size of a write buffer of the state database; there are at most two. The state is flushed when a buffer is \
-         full.";
+        "Size of a write buffer of the state database; there are at most two.\n\n\
+         The state is flushed when a buffer is full.";
     storage.block_cache: ByteSize, "storage-block-cache", "MAINSTEM_STORAGE_BLOCK_CACHE", Some(("4MiB", "1TiB")),
         "Size of the block cache, which the log and state databases share.";
     storage.flush_interval: Duration, "storage-flush-interval", "MAINSTEM_STORAGE_FLUSH_INTERVAL", Some(("100ms", "1h")),
@@ -357,17 +383,20 @@ settings! {
     storage.flush_min: ByteSize, "storage-flush-min", "MAINSTEM_STORAGE_FLUSH_MIN", Some(("0", "1GiB")),
         "If the state has fewer unflushed bytes than this, it is flushed only every 60 flush intervals.";
     storage.min_free: ByteSize, "storage-min-free", "MAINSTEM_STORAGE_MIN_FREE", Some(("1MiB", "1TiB")),
-        "Minimum free disk space. Below it, the node transfers its leaderships. Where no other node can lead, \
-         publishes are rejected until free space is 25% above this value. Reads are not affected.";
+        "Minimum free disk space. Below it, the node transfers its leaderships.\n\n\
+         Where no other node can lead, publishes are rejected until free space is 25% above this value. Reads are \
+         not affected.";
     storage.commit_batch_max: ByteSize, "storage-commit-batch-max", "MAINSTEM_STORAGE_COMMIT_BATCH_MAX", Some(("64KiB", "64MiB")),
-        "Maximum size of one group commit (one fsync). A larger request is written on its own.";
+        "Maximum size of one group commit (one fsync).\n\n\
+         A larger request is written on its own.";
     storage.min_blob: ByteSize, "storage-min-blob", "MAINSTEM_STORAGE_MIN_BLOB", Some(("0", "64MiB")),
         "Batches of at least this size are stored in blob or payload files, which compaction does not rewrite.";
     storage.blob_file: ByteSize, "storage-blob-file", "MAINSTEM_STORAGE_BLOB_FILE", Some(("1MiB", "16GiB")),
-        "Target size of a blob or payload file. For payload files, the target is at most 256MiB. A target above \
-         4MiB is limited to a quarter of `min_free`, so that a file can be rewritten on a full disk.";
+        "Target size of a blob or payload file.\n\n\
+         For payload files, the target is at most 256MiB. A target above 4MiB is limited to a quarter of \
+         `min_free`, so that a file can be rewritten on a full disk.";
     storage.payload_min: ByteSize, "storage-payload-min", "MAINSTEM_STORAGE_PAYLOAD_MIN", Some(("0", "1GiB")),
-        "A group commit of at least this size is written once, to a payload file, at the cost of a second fsync. \
+        "A group commit of at least this size is written once, to a payload file, at the cost of a second fsync.\n\n\
          The threshold rises in proportion if the disk's fastest fsync takes more than 0.2 ms.";
     storage.scrub_rate: ByteSize, "storage-scrub-rate", "MAINSTEM_STORAGE_SCRUB_RATE", Some(("0", "16GiB")),
         "Bytes per second at which stored data is verified in the background. 0 disables the scrubber, but not repairs \
@@ -385,31 +414,34 @@ settings! {
         "Number of Raft groups shared by the shards of non-dedicated streams. Read only when the data directory is \
          created.";
     raft.heartbeat: Duration, "raft-heartbeat", "MAINSTEM_RAFT_HEARTBEAT", Some(("20ms", "10s")),
-        "Heartbeat interval; must match on all nodes. Like the election timeouts, it applies only to nodes with peers.";
+        "Heartbeat interval; must match on all nodes.\n\n\
+         Like the election timeouts, it applies only to nodes with peers.";
     raft.election_min: Duration, "raft-election-min", "MAINSTEM_RAFT_ELECTION_MIN", Some(("40ms", "1m")),
-        "Lower bound of the random election timeout; must match on all nodes. A follower starts an election after \
-         election_max plus this timeout without contact from a leader.";
+        "Lower bound of the random election timeout; must match on all nodes.\n\n\
+         A follower starts an election after election_max plus this timeout without contact from a leader.";
     raft.election_max: Duration, "raft-election-max", "MAINSTEM_RAFT_ELECTION_MAX", Some(("60ms", "2m")),
         "Upper bound of the random election timeout; must match on all nodes.";
     raft.snapshot_rate: ByteSize, "raft-snapshot-rate", "MAINSTEM_RAFT_SNAPSHOT_RATE", Some(("0", "1TiB")),
-        "Maximum bytes per second for all snapshots that this node sends, and separately for those that it receives; \
-         at least 1MiB, or 0 for no limit. Snapshots go to replicas that are new or too far behind for the log. \
-         Data that the replica already has is not sent, and reading it for comparison counts as a quarter of its \
-         size.";
+        "Maximum bytes per second for all snapshots that this node sends, and separately for those that it \
+         receives; at least 1MiB, or 0 for no limit.\n\n\
+         Snapshots go to replicas that are new or too far behind for the log. Data that the replica already has is \
+         not sent, and reading it for comparison counts as a quarter of its size.";
     raft.log_keep: ByteSize, "raft-log-keep", "MAINSTEM_RAFT_LOG_KEEP", Some(("0", "1TiB")),
         "Log bytes that each Raft group keeps for an offline replica, so that the replica can catch up without a \
-         snapshot. The limit is eight times higher for entries of the last 15 seconds. All groups together use at \
-         most a quarter of the node's free space. Nothing is kept while all replicas are current.";
+         snapshot.\n\n\
+         The limit is eight times higher for entries of the last 15 seconds. All groups together use at most a \
+         quarter of the node's free space. Nothing is kept while all replicas are current.";
 
+    // The default is longer than most repairs, and shorter than the jump of a broken clock.
     clock.max_offline: Duration, "clock-max-offline", "MAINSTEM_CLOCK_MAX_OFFLINE", Some(("1m", "100years")),
-        "Longest plausible downtime between two runs. If the wall clock at startup implies a longer one, or has gone \
-         backwards, the node raises the `clock_jump` alarm. Until the clock is corrected or accepted, nothing \
-         expires and time continues from the last run. One week is longer than most repairs and shorter than the \
-         jump of a broken clock.";
+        "Longest plausible downtime between two runs. If the wall clock at startup implies a longer one, or has \
+         gone backwards, the node raises the `clock_jump` alarm.\n\n\
+         Until the clock is corrected or accepted, nothing expires and time continues from the last run.";
     clock.accept: bool, "accept-clock", "MAINSTEM_ACCEPT_CLOCK", None,
         "Trust the wall clock at this start, whatever it shows. Check the clock first, and pass this as a flag for \
-         one start only. Messages that exceed their age limit by this clock are removed; messages stored while the \
-         clock was untrusted keep their real age.";
+         one start only.\n\n\
+         Messages that exceed their age limit by this clock are removed; messages stored while the clock was \
+         untrusted keep their real age.";
 
     log.level: LogFilter, "log-level", "MAINSTEM_LOG_LEVEL", None,
         "Log filter: off, error, warn, info, debug, trace, or per-module directives such as \
@@ -423,9 +455,13 @@ pub fn reference() -> String {
     let mut page = String::from(
         "# Configuration\n\n\
          `mainstem server` reads its settings from a TOML file (`--config FILE` or `MAINSTEM_CONFIG`), the environment \
-         and flags. Flags override the environment, which overrides the file. Unknown keys are errors. \
-         `mainstem server --print-config` prints the effective configuration as TOML, with the origin of each value.\n\n\
+         and flags. Flags override the environment, which overrides the file. Each flag has a variable of the same name: \
+         `--data-dir` is `MAINSTEM_DATA_DIR`. Unknown keys are errors. \
+         `mainstem server --print-config` prints the effective configuration as TOML, with the origin of each value. \
+         `mainstem server --help` explains the settings in more detail.\n\n\
          Sizes are written as `65536`, `64KiB`, `128MiB`, `2GiB` or `10GB`, and durations as `250ms`, `5s`, `2m` or `1h`. \
+         A listen address is an IP address with a port, such as `[::1]:7411`, and port 0 selects a free port. Other \
+         addresses are `HOST:PORT`. Lists are comma-separated. \
          The value `none` unsets an optional setting that a lower-priority source has set.\n\n\
          In the file, a list may be a TOML array (`join = [\"a:7412\", \"b:7412\"]`), and `tags` may be a table \
          (`tags = { disk = \"ssd\" }`). A leading `~` in a path is the home directory.\n\n\
@@ -434,19 +470,19 @@ pub fn reference() -> String {
     for (section, about) in SECTIONS {
         write!(
             page,
-            "\n## [{section}]\n\n{about}\n\n| key | flag | environment | default | allowed | description |\n|---|---|---|---|---|---|\n"
+            "\n## [{section}]\n\n{about}\n\n| key | flag | default | description |\n|---|---|---|---|\n"
         )
         .expect("writing to a string cannot fail");
         for setting in SETTINGS.iter().filter(|setting| setting.section == *section) {
+            let allowed = setting.allowed().map(|values| format!(" Allowed: {values}."));
             writeln!(
                 page,
-                "| `{}` | `--{}` | `{}` | {} | {} | {} |",
+                "| `{}` | `--{}` | {} | {}{} |",
                 setting.field,
                 setting.flag,
-                setting.env,
                 setting.default_text(),
-                setting.allowed(),
-                setting.help
+                setting.summary(),
+                allowed.unwrap_or_default()
             )
             .expect("writing to a string cannot fail");
         }
@@ -497,7 +533,7 @@ mod tests {
                 setting.section
             );
             assert!(
-                !setting.help.contains('|') && !setting.allowed().contains('|'),
+                !setting.help.contains('|') && !setting.allowed().unwrap_or_default().contains('|'),
                 "{}: a `|` would break the Markdown table",
                 setting.key()
             );
