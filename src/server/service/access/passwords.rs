@@ -1,4 +1,4 @@
-//! Verifies passwords with bounded CPU time. See `docs/internals/nats.md`.
+//! Verifies passwords with bounded CPU time. See "Passwords" in `docs/internals/design.md`.
 //!
 //! Hashing uses at most a quarter of the cores, or one. A login that waits too long is disconnected, so that its client
 //! retries. Failures never disable a user.
