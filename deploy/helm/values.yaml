@@ -63,6 +63,8 @@ backup:
   claim: ""
   every: 1h
   keep: 7days
+  # A Secret whose entry `key` encrypts the backups: 32 random bytes in base64.
+  encryptionKeySecret: ""
   # Credentials for S3: a Secret with AWS_* variables, or a service account with a cloud identity.
   secret: ""
   serviceAccountName: ""

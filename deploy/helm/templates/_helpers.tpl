@@ -36,7 +36,7 @@
 
 {{/* Takes a volume. Kubernetes would silently replace one that has the name of a volume claim template. */}}
 {{- define "mainstem.extraVolume" -}}
-{{- if has .name (list "data" "config" "backup" "issuer-discovery") }}{{ fail (print "the volume name " .name " is reserved") }}{{ end }}
+{{- if has .name (list "data" "config" "backup" "issuer-discovery" "encryption-key") }}{{ fail (print "the volume name " .name " is reserved") }}{{ end }}
 {{- toJson . -}}
 {{- end }}
 

@@ -35,6 +35,9 @@ spec:
             - --keep={{ $backup.keep }}
             - --all-namespaces
             - --users
+            {{- if $backup.encryptionKeySecret }}
+            - --encryption-key-file=/etc/mainstem-backup/key
+            {{- end }}
             # The nodes start at the same time as this pod.
             - --connect-for=5m
           env:
@@ -49,6 +52,9 @@ spec:
           resources: {{ toJson .Values.clientResources }}
           volumeMounts:
             - { name: config, mountPath: /etc/mainstem, readOnly: true }
+            {{- if $backup.encryptionKeySecret }}
+            - { name: encryption-key, mountPath: /etc/mainstem-backup, readOnly: true }
+            {{- end }}
             {{- if $backup.claim }}
             - { name: backup, mountPath: /var/lib/backup }
             {{- end }}
@@ -60,6 +66,10 @@ spec:
         - {{ include "mainstem.extraVolume" . }}
         {{- end }}
         {{- include "mainstem.clientVolume" . | nindent 8 }}
+        {{- with $backup.encryptionKeySecret }}
+        - name: encryption-key
+          secret: { secretName: {{ . | quote }}, defaultMode: 0440 }
+        {{- end }}
         {{- with $backup.claim }}
         - name: backup
           persistentVolumeClaim: { claimName: {{ . }} }
