@@ -191,7 +191,7 @@ fn allows(remote: &Remote, action: Action) -> bool {
     remote.rights().any(|right| match action {
         Action::Publish => right == RemoteRight::Publish,
         Action::Read | Action::Consume | Action::Observe => matches!(right, RemoteRight::Read | RemoteRight::Mirror),
-        Action::Manage | Action::Operate | Action::Unspecified => {
+        Action::Manage | Action::Operate | Action::Backup | Action::Unspecified => {
             matches!(right, RemoteRight::TakeOver | RemoteRight::Admin)
         }
     })

@@ -244,8 +244,8 @@ impl Client {
         required(self.connection.call(Idempotency::Safe, call).await?.stream)
     }
 
-    /// Returns the users with the hashes of their keys, the roles, the issuers and the namespace quotas. Needs the role
-    /// `admin`.
+    /// Returns the users with the hashes of their keys, the roles, the issuers and the namespace quotas. Needs the action
+    /// `backup`.
     pub async fn export_access(&self) -> Result<v1::AccessBackup, ClientError> {
         let (users, mut carried_users) = (self.export_users(false).await?, self.export_users(true).await?);
         carried_users.retain(|user| !user.credentials.is_empty());

@@ -67,6 +67,8 @@ features! {
     KafkaEviction = 7, "Short-lived Kafka producers do not lock out new ones.";
     SharedSubscriptions = 7, "The members of a Kafka group that subscribe to the same topics count them once towards its size.";
     Tokens = 7, "Tokens of registered issuers select users.";
+    NarrowGrants = 7, "A grant can name consumers and Kafka groups, or allow only backups.";
+    AuditedJoins = 7, "The audit log records each node that joins.";
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use super::show::{self, RoleJson, UserJson};
 use super::{Change, check_propagation, mention_if_not_closed, unconfirmed_nodes};
 use crate::client::BucketName;
 use crate::client::Client;
-use crate::client::model::access::{NamePattern, ROLE_ADMIN};
+use crate::client::model::access::{NamePattern, ROLE_ADMIN, StreamPattern};
 use crate::client::model::subject::texts_overlap;
 use crate::client::proto::{Action, Grant, UpdateRoleRequest, UpdateUserRequest, User};
 use crate::connect::{Connect, Globals};
@@ -33,6 +33,8 @@ enum ActionArg {
     Manage,
     /// Manage nodes, replicas, links, settings and upgrades; takes no stream
     Operate,
+    /// Export all streams and users for `backup run`, and record its runs; takes no stream
+    Backup,
 }
 
 impl ActionArg {
@@ -44,7 +46,12 @@ impl ActionArg {
             ActionArg::Observe => Action::Observe,
             ActionArg::Manage => Action::Manage,
             ActionArg::Operate => Action::Operate,
+            ActionArg::Backup => Action::Backup,
         }
+    }
+
+    fn is_cluster_wide(self) -> bool {
+        matches!(self, ActionArg::Operate | ActionArg::Backup)
     }
 }
 
@@ -66,7 +73,7 @@ pub(super) struct GrantFlags {
     /// Allow reading these streams without a consumer
     #[arg(long, value_name = "STREAM", value_delimiter = ',')]
     read: Vec<String>,
-    /// Allow creating and using consumers of these streams
+    /// Allow creating and using consumers of these streams. `STREAM/CONSUMER` allows only that consumer or Kafka group
     #[arg(long, value_name = "STREAM", value_delimiter = ',')]
     consume: Vec<String>,
     /// Allow viewing the state of these streams, but not their messages
@@ -92,7 +99,7 @@ impl GrantFlags {
             (Action::Manage, &self.manage),
         ] {
             for stream in streams {
-                check_stream(stream)?;
+                check_stream(stream, action)?;
                 match grants.iter_mut().find(|grant| grant.stream == *stream) {
                     Some(grant) => grant.push_actions(action),
                     None => grants.push(Grant {
@@ -114,12 +121,17 @@ impl GrantFlags {
 }
 
 /// Validates a stream pattern. The server does too, but it cannot suggest the right flag.
-fn check_stream(stream: &str) -> Result<(), Failure> {
-    let Err(error) = NamePattern::parse(stream) else {
+fn check_stream(stream: &str, action: Action) -> Result<(), Failure> {
+    let error = if matches!(action, Action::Consume | Action::Observe | Action::Manage) {
+        StreamPattern::parse(stream).err()
+    } else {
+        NamePattern::parse(stream).err()
+    };
+    let Some(error) = error else {
         return Ok(());
     };
     let hint = if stream.contains('/') {
-        "give the namespace with --namespace"
+        "give the namespace with --namespace; only consume, observe and manage accept STREAM/CONSUMER"
     } else if stream.contains(['.', '>']) {
         "name the stream here, and give its subjects with --subject"
     } else {
@@ -136,7 +148,8 @@ pub struct GrantArgs {
     /// Actions, separated by commas
     #[arg(value_enum, value_name = "ACTION", value_delimiter = ',', required = true, num_args = 1, action = clap::ArgAction::Set)]
     actions: Vec<ActionArg>,
-    /// Stream name, `PREFIX*` or `*`. --namespace accepts the same patterns
+    /// Stream name, `PREFIX*` or `*`. --namespace accepts the same patterns. `STREAM/CONSUMER` limits consume, observe and
+    /// manage to the consumers and Kafka groups that match a second pattern
     stream: Option<String>,
     /// Only these subjects, separated by commas [default: all subjects]
     #[arg(long, alias = "subjects", value_name = "FILTER", value_parser = units::subjects, conflicts_with = "bucket")]
@@ -170,7 +183,7 @@ impl GrantArgs {
             subjects: subjects_or_all(&self.subject),
         };
         if let Some(bucket) = &self.bucket {
-            check_stream(bucket).map_err(|_| Failure::usage(format!("invalid bucket name {bucket:?}")))?;
+            NamePattern::parse(bucket).map_err(|_| Failure::usage(format!("invalid bucket name {bucket:?}")))?;
             grant.stream = BucketName::new(bucket).stream();
             let token = if bucket.ends_with('*') { "*" } else { bucket };
             if !self.keys.is_empty() {
@@ -178,21 +191,24 @@ impl GrantArgs {
                 grant.subjects = keys.map(|keys| BucketName::new(token).subject(keys)).collect();
             }
         }
-        if self.actions == [ActionArg::Operate] && grant.stream.is_empty() {
+        if self.actions.iter().all(|action| action.is_cluster_wide()) && grant.stream.is_empty() {
             grant.stream = "*".to_owned();
             if !self.connect.has_namespace_flag() {
                 grant.namespace = "*".to_owned();
             }
         }
-        if self.actions.contains(&ActionArg::Operate) && (grant.namespace != "*" || grant.stream != "*") {
-            return Err(Failure::usage("`operate` applies to the whole cluster")
-                .hint("give it as the only action, without a stream or --namespace"));
+        let is_limited = grant.namespace != "*" || grant.stream != "*";
+        if is_limited && self.actions.iter().any(|action| action.is_cluster_wide()) {
+            return Err(Failure::usage("`operate` and `backup` apply to the whole cluster")
+                .hint("grant them separately from other actions, without a stream or --namespace"));
         }
         if grant.stream.is_empty() {
             return Err(Failure::usage("no stream was given")
                 .hint("name a stream, '*' for all streams of the namespace, or --bucket NAME"));
         }
-        check_stream(&grant.stream)?;
+        grant
+            .actions()
+            .try_for_each(|action| check_stream(&grant.stream, action))?;
         Ok(grant)
     }
 
@@ -259,9 +275,13 @@ impl GrantArgs {
 /// Warns about grants that match nothing, which usually means a typo. They are valid, because the stream may be created
 /// later. `client` must use the namespace of the grants.
 pub(super) async fn warn_about_unmatched(client: &Client, grants: &[Grant]) {
-    let is_exact = |grant: &&Grant| !grant.namespace.ends_with('*') && !grant.stream.ends_with('*');
-    for grant in grants.iter().filter(is_exact) {
-        match client.get_stream(&grant.stream).await {
+    for grant in grants {
+        let name = grant.stream.split('/').next().unwrap_or_default();
+        if grant.namespace.ends_with('*') || name.ends_with('*') {
+            continue;
+        }
+        let may_create = name == grant.stream && grant.actions().any(|action| action == Action::Manage);
+        match client.get_stream(name).await {
             Ok(stream) => {
                 let subjects = stream.spec.unwrap_or_default().subjects;
                 let is_unmatched = |filter: &&String| !subjects.iter().any(|subject| texts_overlap(subject, filter));
@@ -273,15 +293,13 @@ pub(super) async fn warn_about_unmatched(client: &Client, grants: &[Grant]) {
                     .filter(|_| !subjects.is_empty())
                 {
                     output::warning(format!(
-                        "{filter} matches none of the subjects of stream {}: {}",
-                        grant.stream,
+                        "{filter} matches none of the subjects of stream {name}: {}",
                         subjects.join(", ")
                     ));
                 }
             }
-            // A user with `manage` can create the stream.
-            Err(error) if error.is_not_found() && !grant.actions().any(|action| action == Action::Manage) => {
-                output::warning(explain_missing_stream(client, grant).await);
+            Err(error) if error.is_not_found() && !may_create => {
+                output::warning(explain_missing_stream(client, &grant.namespace, name).await);
             }
             // The change is already committed, so a failure here only omits the warning.
             Err(_) => {}
@@ -289,8 +307,8 @@ pub(super) async fn warn_about_unmatched(client: &Client, grants: &[Grant]) {
     }
 }
 
-async fn explain_missing_stream(client: &Client, grant: &Grant) -> String {
-    let (name, streams) = (&grant.stream, client.list_streams("").await.unwrap_or_default());
+async fn explain_missing_stream(client: &Client, namespace: &str, name: &str) -> String {
+    let streams = client.list_streams("").await.unwrap_or_default();
     let missing = match BucketName::of_stream(name) {
         Some(bucket) => format!("bucket {bucket}"),
         None => format!("stream {name}"),
@@ -306,7 +324,7 @@ async fn explain_missing_stream(client: &Client, grant: &Grant) -> String {
     } else {
         String::new()
     };
-    format!("{missing} does not exist in namespace {}{advice}", grant.namespace)
+    format!("{missing} does not exist in namespace {namespace}{advice}")
 }
 
 /// Returns whether some request is allowed by both grants.
@@ -315,7 +333,7 @@ fn overlap(a: &Grant, b: &Grant) -> bool {
         (Ok(a), Ok(b)) => a.overlaps(&b),
         _ => a == b,
     };
-    let streams_overlap = match (NamePattern::parse(&a.stream), NamePattern::parse(&b.stream)) {
+    let streams_overlap = match (StreamPattern::parse(&a.stream), StreamPattern::parse(&b.stream)) {
         (Ok(a), Ok(b)) => a.overlaps(&b),
         _ => false,
     };

@@ -25,6 +25,7 @@ fn action_name(action: Action) -> &'static str {
         Action::Observe => "observe",
         Action::Manage => "manage",
         Action::Operate => "operate",
+        Action::Backup => "backup",
         Action::Unspecified => "unknown",
     }
 }

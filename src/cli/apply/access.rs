@@ -6,7 +6,7 @@ use super::file::{Key, Rights};
 use super::plan::Planner;
 use super::step::Action;
 use crate::client::model::Filter;
-use crate::client::model::access::check_user_name;
+use crate::client::model::access::{NamePattern, StreamPattern, check_user_name};
 use crate::client::proto::{self, Grant};
 use crate::failure::Failure;
 
@@ -38,7 +38,21 @@ fn rights(grants: &[Grant]) -> BTreeSet<Right> {
 }
 
 fn implies(wide: &Right, narrow: &Right) -> bool {
-    (&wide.0, &wide.1, wide.2) == (&narrow.0, &narrow.1, narrow.2)
+    (&wide.0, &wide.1) == (&narrow.0, &narrow.1) && covers_action(wide, narrow)
+}
+
+/// Like [`implies`], but also for a right with wider patterns. The server stores both such rights.
+fn covers(wide: &Right, narrow: &Right) -> bool {
+    let namespaces = [&wide.0, &narrow.0].map(|text| NamePattern::parse_namespace(text));
+    let streams = [&wide.1, &narrow.1].map(|text| StreamPattern::parse(text));
+    matches!(&namespaces, [Ok(wide), Ok(narrow)] if wide.covers(narrow))
+        && matches!(&streams, [Ok(wide), Ok(narrow)] if wide.covers(narrow))
+        && covers_action(wide, narrow)
+}
+
+/// Compares only the actions and the subjects of two rights.
+fn covers_action(wide: &Right, narrow: &Right) -> bool {
+    wide.2 == narrow.2
         && matches!((Filter::parse(&wide.3), Filter::parse(&narrow.3)), (Ok(wide), Ok(narrow)) if wide.covers(&narrow))
 }
 
@@ -218,9 +232,13 @@ impl<'a> Planner<'a> {
                 .filter(|right| !new.iter().any(|wide| implies(wide, right))),
         );
         removed.extend(omitted.iter().map(|right| describe('-', right)));
-        removed.extend(implied.into_iter().map(|right| describe('+', right)));
-        // The server removes before it adds, so the declared grants survive the removal of a wider one.
-        let remove_grants = Vec::from_iter(omitted.into_iter().cloned().map(to_grant));
+        removed.extend(implied.iter().map(|right| describe('+', right)));
+        // The server removes before it adds, so the declared grants survive the removal of a wider one. It rejects the
+        // removal of a right that a remaining one covers, so the covering rights are removed and added again.
+        let covering = new
+            .iter()
+            .filter(|wide| !implied.contains(wide) && omitted.iter().any(|right| covers(wide, right)));
+        let remove_grants = Vec::from_iter(omitted.iter().copied().chain(covering).cloned().map(to_grant));
 
         let mut edits = Vec::new();
         if current.is_none() || !added.is_empty() {

@@ -43,7 +43,7 @@ pub(super) struct RunArgs {
     /// Back up every namespace, even with --stream or --namespace
     #[arg(long)]
     all_namespaces: bool,
-    /// Also back up users, roles, issuers, quotas and the hashes of API keys, even with --stream or --namespace; needs the role `admin`
+    /// Also back up users, roles, issuers, quotas and the hashes of API keys, even with --stream or --namespace; needs the action `backup`
     #[arg(long)]
     users: bool,
     /// Copy all messages again, without relying on earlier runs
@@ -76,10 +76,11 @@ async fn readable_namespaces(
     if caller.mode() != AccessMode::Closed || is_admin(caller) {
         return Ok(other_namespaces(client, current).await?);
     }
-    let reading = caller
-        .grants
-        .iter()
-        .filter(|grant| grant.actions().any(|action| action == Action::Read));
+    let reading = caller.grants.iter().filter(|grant| {
+        grant
+            .actions()
+            .any(|action| matches!(action, Action::Read | Action::Backup))
+    });
     let patterns = Vec::from_iter(reading.filter_map(|grant| NamePattern::parse(&grant.namespace).ok()));
     // Listing the namespaces needs a grant on the whole cluster, so do it only to expand a wildcard.
     let mut names = if patterns.iter().any(|pattern| pattern.as_str().ends_with('*')) {
@@ -96,7 +97,9 @@ async fn readable_namespaces(
 /// Returns whether the cluster has users, and the caller may export them.
 async fn can_export_users(client: &Client, caller: &WhoAmIResponse) -> Result<bool, Failure> {
     if caller.mode() != AccessMode::Open && !is_admin(caller) {
-        return Ok(false);
+        // Only an administrator may list the users, but a caller that has a grant proves that there are some.
+        let mut actions = caller.grants.iter().flat_map(|grant| grant.actions());
+        return Ok(actions.any(|action| action == Action::Backup));
     }
     Ok(!client.list_users().await?.is_empty())
 }

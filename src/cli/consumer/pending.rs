@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::show::{Backlog, totals};
 use crate::client::Client;
-use crate::client::proto::{Ack, AckKind, ConnectedClient, Consumer, MessagePosition, PendingMessage};
-use crate::failure::{Exit, Failure};
+use crate::client::proto::{AckKind, ConnectedClient, Consumer, MessagePosition, PendingMessage, SettlePendingRequest};
+use crate::failure::Failure;
 use crate::output;
 use crate::units::show_age_us;
 
@@ -86,31 +86,24 @@ pub(super) async fn show(client: &Client, consumer: &Consumer, now_us: u64) -> R
     output::line(format!("\n{table}"))
 }
 
-/// Sends an ack of this kind for a message that is among the oldest pending ones of its shard.
 async fn settle(client: &Client, stream: &str, name: &str, at: MessagePosition, kind: AckKind) -> Result<(), Failure> {
-    let consumer = client.get_consumer(stream, name).await?;
-    if consumer
-        .shards
-        .iter()
-        .any(|shard| shard.index == at.shard && shard.silent)
-    {
-        let problem = format!("the leader of shard {} does not respond", at.shard);
-        return Err(Failure::new(Exit::Unhealthy, problem));
-    }
-    if !listed(&consumer).any(|(shard, message)| (shard, message.sequence) == (at.shard, at.sequence)) {
-        let problem = format!("{}:{} is not one of the oldest pending messages", at.shard, at.sequence);
-        return Err(Failure::new(Exit::NotFound, problem).hint("`mainstem consumer info` lists them"));
-    }
-    let mut ack = Ack {
-        shard: at.shard,
-        sequence: at.sequence,
+    let mut request = SettlePendingRequest {
+        stream: stream.to_owned(),
+        name: name.to_owned(),
+        position: Some(at),
         kind: kind.into(),
-        ..Ack::default()
+        ..SettlePendingRequest::default()
     };
     if kind == AckKind::Dead {
-        ack.reason = "skipped with `mainstem consumer skip`".to_owned();
+        request.reason = "skipped with `mainstem consumer skip`".to_owned();
     }
-    Ok(client.settle_pending(&consumer, ack).await?)
+    client.settle_pending(request).await.map_err(|error| {
+        if error.reason == "NO_MESSAGE" {
+            Failure::from(error).hint("`mainstem consumer info` lists them")
+        } else {
+            Failure::from(error)
+        }
+    })
 }
 
 pub(super) async fn retry(client: &Client, stream: &str, name: &str, at: MessagePosition) -> Result<(), Failure> {

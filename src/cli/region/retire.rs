@@ -30,9 +30,10 @@ pub(super) fn overlaps(grant: &Grant, pattern: &str) -> bool {
     let covers =
         |one: &str, other: &str| one == other || one.strip_suffix('*').is_some_and(|prefix| other.starts_with(prefix));
     let meet = |one: &str, other: &str| covers(one, other) || covers(other, one);
+    // A grant can name consumers after its streams.
+    let granted = grant.stream.split('/').next().unwrap_or_default();
     pattern.split_once('/').is_some_and(|(namespace, stream)| {
-        meet(&grant.namespace, namespace)
-            && (meet(&grant.stream, stream) || meet(&grant.stream, &BucketName::new(stream).stream()))
+        meet(&grant.namespace, namespace) && (meet(granted, stream) || meet(granted, &BucketName::new(stream).stream()))
     })
 }
 

@@ -217,6 +217,14 @@ impl Client {
         self.send_dead_letter_request(request).await
     }
 
+    /// Retries or skips one of a shard's oldest pending messages, whichever client holds it. The client sets the namespace.
+    #[doc(hidden)]
+    pub async fn settle_pending(&self, mut request: v1::SettlePendingRequest) -> Result<(), ClientError> {
+        request.namespace = self.namespace();
+        let call = async |c| consumers(c).settle_pending(self.request(request.clone())).await;
+        self.connection.call(Idempotency::Unsafe, call).await.map(drop)
+    }
+
     fn dead_letter_request(&self, stream: &str, name: &str) -> v1::SettleDeadLettersRequest {
         message!(v1::SettleDeadLettersRequest {
             namespace: self.namespace(),

@@ -7,7 +7,6 @@ mod handler;
 mod keys;
 mod outbox;
 mod output;
-mod pending;
 mod pull;
 mod session;
 mod transport;

@@ -428,7 +428,9 @@ pub fn describe_all() {
             }
         }
     }
-    for action in ["publish", "read", "consume", "observe", "manage", "operate", "admin"] {
+    for action in [
+        "publish", "read", "consume", "observe", "manage", "operate", "backup", "admin",
+    ] {
         for enforced in ["true", "false"] {
             metrics::counter!(ACCESS_DENIALS_TOTAL, "action" => action, "enforced" => enforced).absolute(0);
         }

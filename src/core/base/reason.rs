@@ -173,7 +173,7 @@ reasons! {
     NOT_SETTLED: DeadlineExceeded, MayHaveHappened, "The change is committed but has not taken effect on every node yet. Check its state again.";
     NOT_THIS_CLUSTER: Unavailable, DidNotHappen, "This node does not belong to the cluster named in `mainstem-cluster-id`, or to a cluster in \
         `mainstem-known-clusters` or linked to one. Use another address.";
-    NO_MESSAGE: NotFound, CannotWork, "No matching message is retained.";
+    NO_MESSAGE: NotFound, CannotWork, "No matching message is retained, or the message to retry or skip is not pending.";
     NO_MESSAGES: InvalidArgument, CannotWork, "The publish request contains no messages.";
     NO_OPEN: InvalidArgument, CannotWork, "The first frame of a session must be `open`.";
     NO_QUORUM: Unavailable, DidNotHappen, "The Raft group has no reachable quorum, or its leadership could not be \

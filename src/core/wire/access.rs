@@ -7,14 +7,28 @@ mod grant_set;
 
 pub use commands::{grant_command, quote, role_command};
 pub use credential::{credential_id, credential_name, token_match, token_match_id};
-pub use grant::{Actions, Grant, GrantError, action_name, normalise_grant};
+pub use grant::{
+    Actions, CLUSTER_ACTIONS, Consumers, Grant, GrantError, action_name, is_narrow, name_in_grants, names_consumers,
+    normalise_grant,
+};
 pub use grant_set::{GrantSet, RevokeError};
 
 use super::v1::{self, AccessMode, Action, credential::Kind};
 use crate::model::access::{ROLE_ADMIN, ROLE_OBSERVER, ROLE_OPERATOR};
 
+/// `admin` allows everything, whatever this list has. It omits `backup`, because the grants of roles are sent to linked
+/// clusters, which may not know that action.
+const ADMIN_ACTIONS: [Action; 6] = [
+    Action::Publish,
+    Action::Read,
+    Action::Consume,
+    Action::Observe,
+    Action::Manage,
+    Action::Operate,
+];
+
 const BUILT_IN_ROLES: [(&str, &[Action]); 3] = [
-    (ROLE_ADMIN, &grant::ACTIONS),
+    (ROLE_ADMIN, &ADMIN_ACTIONS),
     (ROLE_OBSERVER, &[Action::Observe]),
     (ROLE_OPERATOR, &[Action::Observe, Action::Operate]),
 ];

@@ -31,6 +31,9 @@ type ConsumerServiceClient interface {
 	ListDeadLetters(ctx context.Context, in *ListDeadLettersRequest, opts ...grpc.CallOption) (*ListDeadLettersResponse, error)
 	// Redelivers or discards dead letters.
 	SettleDeadLetters(ctx context.Context, in *SettleDeadLettersRequest, opts ...grpc.CallOption) (*SettleDeadLettersResponse, error)
+	// Retries or skips one of the `oldest_pending` messages of a shard, whichever client holds it. Fails with NO_MESSAGE for
+	// any other message. Unlike an ack, it is recorded in the audit log.
+	SettlePending(ctx context.Context, in *SettlePendingRequest, opts ...grpc.CallOption) (*SettlePendingResponse, error)
 	// Streams messages with credit-based flow control, and accepts acks.
 	ConsumeSession(ctx context.Context, opts ...grpc.CallOption) (ConsumerService_ConsumeSessionClient, error)
 }
@@ -124,6 +127,15 @@ func (c *consumerServiceClient) SettleDeadLetters(ctx context.Context, in *Settl
 	return out, nil
 }
 
+func (c *consumerServiceClient) SettlePending(ctx context.Context, in *SettlePendingRequest, opts ...grpc.CallOption) (*SettlePendingResponse, error) {
+	out := new(SettlePendingResponse)
+	err := c.cc.Invoke(ctx, "/mainstem.v1.ConsumerService/SettlePending", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *consumerServiceClient) ConsumeSession(ctx context.Context, opts ...grpc.CallOption) (ConsumerService_ConsumeSessionClient, error) {
 	stream, err := c.cc.NewStream(ctx, &_ConsumerService_serviceDesc.Streams[0], "/mainstem.v1.ConsumerService/ConsumeSession", opts...)
 	if err != nil {
@@ -173,6 +185,9 @@ type ConsumerServiceServer interface {
 	ListDeadLetters(context.Context, *ListDeadLettersRequest) (*ListDeadLettersResponse, error)
 	// Redelivers or discards dead letters.
 	SettleDeadLetters(context.Context, *SettleDeadLettersRequest) (*SettleDeadLettersResponse, error)
+	// Retries or skips one of the `oldest_pending` messages of a shard, whichever client holds it. Fails with NO_MESSAGE for
+	// any other message. Unlike an ack, it is recorded in the audit log.
+	SettlePending(context.Context, *SettlePendingRequest) (*SettlePendingResponse, error)
 	// Streams messages with credit-based flow control, and accepts acks.
 	ConsumeSession(ConsumerService_ConsumeSessionServer) error
 	mustEmbedUnimplementedConsumerServiceServer()
@@ -208,6 +223,9 @@ func (UnimplementedConsumerServiceServer) ListDeadLetters(context.Context, *List
 }
 func (UnimplementedConsumerServiceServer) SettleDeadLetters(context.Context, *SettleDeadLettersRequest) (*SettleDeadLettersResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method SettleDeadLetters not implemented")
+}
+func (UnimplementedConsumerServiceServer) SettlePending(context.Context, *SettlePendingRequest) (*SettlePendingResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method SettlePending not implemented")
 }
 func (UnimplementedConsumerServiceServer) ConsumeSession(ConsumerService_ConsumeSessionServer) error {
 	return status.Errorf(codes.Unimplemented, "method ConsumeSession not implemented")
@@ -387,6 +405,24 @@ func _ConsumerService_SettleDeadLetters_Handler(srv interface{}, ctx context.Con
 	return interceptor(ctx, in, info, handler)
 }
 
+func _ConsumerService_SettlePending_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SettlePendingRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ConsumerServiceServer).SettlePending(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/mainstem.v1.ConsumerService/SettlePending",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ConsumerServiceServer).SettlePending(ctx, req.(*SettlePendingRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _ConsumerService_ConsumeSession_Handler(srv interface{}, stream grpc.ServerStream) error {
 	return srv.(ConsumerServiceServer).ConsumeSession(&consumerServiceConsumeSessionServer{stream})
 }
@@ -452,6 +488,10 @@ var _ConsumerService_serviceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SettleDeadLetters",
 			Handler:    _ConsumerService_SettleDeadLetters_Handler,
+		},
+		{
+			MethodName: "SettlePending",
+			Handler:    _ConsumerService_SettlePending_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

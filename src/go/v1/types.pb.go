@@ -8,7 +8,7 @@
 //       "cannot_work"        the request itself must change
 //     and metadata["leader"] names the node to try instead, if one is known.
 //   * Fields that can be absent are `optional`, and alternatives are a `oneof`.
-//   * Sequences are per shard, start at 1 and have no gaps.
+//   * Sequences are per shard, start at 1 by default, and increase. Deletions, a recovery and a forced promotion leave gaps.
 //   * Times are microseconds since the Unix epoch (UTC), durations are microseconds, sizes are bytes, unless the
 //     field's name says otherwise.
 
@@ -693,7 +693,7 @@ type StreamSpec struct {
 	Subjects []string `protobuf:"bytes,4,rep,name=subjects,proto3" json:"subjects,omitempty"`
 	// Default: by subject.
 	Partitioning *Partitioning `protobuf:"bytes,5,opt,name=partitioning,proto3" json:"partitioning,omitempty"`
-	// Number of shards, 1-1,024. 0 means 1. Fixed when the stream is created.
+	// Number of shards, 1-1,024. 0 means 1. An update can raise it only if the stream has `explicit_shards`.
 	Shards uint32 `protobuf:"varint,6,opt,name=shards,proto3" json:"shards,omitempty"`
 	// Replicas of each shard, 1-7. 0 selects `target_replicas`, or the current number if the stream exists.
 	// Must not exceed the number of live nodes that `placement` allows. Can be changed while the stream is in use.
@@ -2500,8 +2500,8 @@ type Message struct {
 	Headers []*Header `protobuf:"bytes,3,rep,name=headers,proto3" json:"headers,omitempty"`
 	// Partition key; required on a stream partitioned by key. At most 1,024 bytes.
 	Key []byte `protobuf:"bytes,4,opt,name=key,proto3,oneof" json:"key,omitempty"`
-	// The deduplication ID, at most 255 bytes. Deduplication is per shard, so the same ID on another subject may be
-	// stored again in another shard.
+	// The deduplication ID, at most 255 bytes. It is unique within the message's subject and shard, so the same ID on
+	// another subject is stored again. Below cluster version 7, it is unique within the shard.
 	MessageId *string `protobuf:"bytes,5,opt,name=message_id,json=messageId,proto3,oneof" json:"message_id,omitempty"`
 	// An application-defined timestamp, independent of the append time.
 	EventTimeUs *uint64 `protobuf:"varint,6,opt,name=event_time_us,json=eventTimeUs,proto3,oneof" json:"event_time_us,omitempty"`

@@ -235,7 +235,7 @@ pub fn check_role_name(name: &str) -> Result<(), NameError> {
     check_principal(name, "_-.")
 }
 
-/// The namespace or stream of a grant: an exact name, `PREFIX*`, or `*`.
+/// The namespace, stream or consumer of a grant: an exact name, `PREFIX*`, or `*`.
 ///
 /// A pattern with `*` never matches [`SYSTEM_NAMESPACE`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -249,7 +249,12 @@ impl NamePattern {
 
     /// Parses a pattern for stream names.
     pub fn parse(text: &str) -> Result<Self, NameError> {
-        Self::parse_with_limit(text, NAME_BYTES_MAX)
+        Self::parse_with(text, NAME_BYTES_MAX, "_-")
+    }
+
+    /// Parses a pattern for the names of consumers and the IDs of Kafka groups.
+    pub fn parse_consumer(text: &str) -> Result<Self, NameError> {
+        Self::parse_with(text, NAME_BYTES_MAX, "_-.:/@+=")
     }
 
     /// Parses a pattern for namespaces.
@@ -257,16 +262,16 @@ impl NamePattern {
         if text == SYSTEM_NAMESPACE {
             return Ok(Self(text.into()));
         }
-        Self::parse_with_limit(text, NAMESPACE_BYTES_MAX)
+        Self::parse_with(text, NAMESPACE_BYTES_MAX, "_-")
     }
 
-    fn parse_with_limit(text: &str, max: usize) -> Result<Self, NameError> {
+    fn parse_with(text: &str, max: usize, allowed: &'static str) -> Result<Self, NameError> {
         let literal = text.strip_suffix('*').unwrap_or(text);
         if literal.contains('*') {
             return Err(NameError::Wildcard);
         }
         if text != "*" {
-            check_characters(literal, max, "_-")?;
+            check_characters(literal, max, allowed)?;
         }
         Ok(Self(text.into()))
     }
@@ -308,5 +313,57 @@ impl NamePattern {
 impl fmt::Display for NamePattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
+    }
+}
+
+/// The stream of a grant: `STREAM`, or `STREAM/CONSUMER` for a grant on some of its consumers.
+///
+/// The consumer is deliberately not a separate field of the protocol. Protobuf drops unknown fields, so an older node,
+/// linked cluster or command line would turn a narrow grant into a wide one. They copy this text unchanged, or reject it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub struct StreamPattern {
+    /// The names of the streams.
+    pub streams: NamePattern,
+    /// The names of their consumers and the IDs of their Kafka groups. `None` includes the streams themselves.
+    pub consumers: Option<NamePattern>,
+}
+
+impl StreamPattern {
+    /// Parses `STREAM` or `STREAM/CONSUMER`.
+    pub fn parse(text: &str) -> Result<Self, NameError> {
+        let (streams, consumers) = match text.split_once('/') {
+            Some((streams, consumers)) => (streams, Some(consumers)),
+            None => (text, None),
+        };
+        Ok(Self {
+            streams: NamePattern::parse(streams)?,
+            consumers: consumers.map(NamePattern::parse_consumer).transpose()?,
+        })
+    }
+
+    /// Returns whether this pattern matches everything that `other` matches.
+    pub fn covers(&self, other: &Self) -> bool {
+        let covers_consumers = match (&self.consumers, &other.consumers) {
+            (None, _) => true,
+            (Some(_), None) => false,
+            (Some(own), Some(other)) => own.covers(other),
+        };
+        covers_consumers && self.streams.covers(&other.streams)
+    }
+
+    /// Returns whether some stream or consumer matches both patterns.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        let consumers = self.consumers.as_ref().zip(other.consumers.as_ref());
+        self.streams.overlaps(&other.streams) && consumers.is_none_or(|(own, other)| own.overlaps(other))
+    }
+}
+
+impl fmt::Display for StreamPattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.consumers {
+            Some(consumers) => write!(f, "{}/{consumers}", self.streams),
+            None => write!(f, "{}", self.streams),
+        }
     }
 }

@@ -119,11 +119,11 @@ class Grant:
     """Allows actions on the streams and subjects that match."""
 
     actions: tuple[str, ...]
-    """Some of `publish`, `read`, `consume`, `observe`, `manage` and `operate`."""
+    """Some of `publish`, `read`, `consume`, `observe`, `manage`, `operate` and `backup`."""
     namespace: str
     """A name, `PREFIX*` or `*`."""
     stream: str
-    """A name, `PREFIX*` or `*`."""
+    """A name, `PREFIX*` or `*`. `STREAM/CONSUMER` limits the grant to some consumers."""
     subjects: tuple[str, ...]
 
     @classmethod

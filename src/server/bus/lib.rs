@@ -78,7 +78,7 @@ pub trait Subscriber: Send + Sync {
     fn deliver(&self, message: &Message<'_>, publisher: &mut Publisher) -> bool;
 
     /// Returns `true` if this is a worker on a consumer's deliver subject that may receive a stored message.
-    fn may_consume(&self, _deliver_subject: &str, _stream: &str, _stored_subject: &str) -> bool {
+    fn may_consume(&self, _deliver_subject: &str, _stream: &str, _consumer: &str, _stored_subject: &str) -> bool {
         false
     }
 

@@ -25,7 +25,7 @@ use crate::control::{AdminError, Origin};
 use crate::machine::meta::{AccessView, CARRY_USERS_MAX, check_carried_user};
 use crate::model::access::split_user_name;
 use crate::service::{ServiceError, drained};
-use crate::wire::access::{redacted, token_match};
+use crate::wire::access::{is_narrow, redacted, token_match};
 use crate::wire::internal::meta_command::Op;
 use crate::wire::{internal as pb, v1};
 
@@ -55,7 +55,7 @@ struct Copied {
     revoked_keys: Vec<String>,
     /// The last key that this cluster had revoked before the pass.
     last_revoked_here: Option<String>,
-    accepts_tokens: bool,
+    cluster_version: u32,
 }
 
 pub(crate) fn on_behalf_of(cluster: &str) -> Origin {
@@ -78,6 +78,20 @@ fn fill_page(response: &mut pb::ShareUsersResponse, users: impl Iterator<Item = 
             response.next_page_token = name;
             break;
         }
+    }
+}
+
+/// Removes the credentials and grants that the caller's cluster version does not allow. It would reject the whole user.
+fn omit_unsupported(user: &mut v1::User, request: &pb::ShareUsersRequest) {
+    if !Feature::Tokens.is_active(request.cluster_version) {
+        user.credentials.retain(|held| token_match(held).is_none());
+    }
+    // The effective list is not stored. Its caller predicts lockouts, so it needs every grant.
+    if !Feature::NarrowGrants.is_active(request.cluster_version) && request.list() != pb::UserList::Effective {
+        user.grants.retain_mut(|grant| {
+            grant.actions.retain(|action| *action != i32::from(v1::Action::Backup));
+            !grant.actions.is_empty() && !is_narrow(grant)
+        });
     }
 }
 
@@ -175,9 +189,8 @@ impl Gateway {
             }
             (pb::UserList::Own | pb::UserList::Orphaned | pb::UserList::Effective, _) => response.shared = false,
         }
-        // An older cluster would not carry a user with a credential that it does not know.
-        for user in response.users.iter_mut().filter(|_| !request.accepts_tokens) {
-            user.credentials.retain(|held| token_match(held).is_none());
+        for user in &mut response.users {
+            omit_unsupported(user, &request);
         }
         Ok(response)
     }
@@ -290,15 +303,15 @@ impl Gateway {
             command.deleted = copies.map(|copy| copy.user.name().to_owned()).collect();
             return self.commit_copies(&mut command).await;
         }
-        let accepts_tokens = Feature::Tokens.is_active(self.local.control.view().feature_level());
+        let cluster_version = self.local.control.view().feature_level();
         let mut request = pb::ShareUsersRequest {
-            accepts_tokens,
+            cluster_version,
             ..pb::ShareUsersRequest::default()
         };
         let last_revoked_here = access.revoked_keys().last().cloned();
         if copied.revision == command.base_revision
             && copied.last_revoked_here == last_revoked_here
-            && copied.accepts_tokens == accepts_tokens
+            && copied.cluster_version == cluster_version
         {
             request.version.clone_from(&copied.version);
         }
@@ -329,7 +342,7 @@ impl Gateway {
                     revision,
                     revoked_keys: page.revoked_keys,
                     last_revoked_here,
-                    accepts_tokens,
+                    cluster_version,
                 };
                 return Ok(());
             }
@@ -351,5 +364,43 @@ impl Gateway {
         command.stored.clear();
         command.deleted.clear();
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::v1::Action;
+
+    fn grant(actions: &[Action], stream: &str) -> v1::Grant {
+        v1::Grant {
+            actions: actions.iter().map(|action| i32::from(*action)).collect(),
+            namespace: "*".into(),
+            stream: stream.into(),
+            subjects: vec![">".into()],
+        }
+    }
+
+    #[test]
+    fn older_cluster_receives_only_the_grants_that_it_knows() {
+        let grants = vec![
+            grant(&[Action::Consume], "payments/fraud"),
+            grant(&[Action::Backup], "*"),
+            grant(&[Action::Read, Action::Backup], "*"),
+        ];
+        let sent = |cluster_version| {
+            let mut user = v1::User {
+                grants: grants.clone(),
+                ..v1::User::default()
+            };
+            let request = pb::ShareUsersRequest {
+                cluster_version,
+                ..pb::ShareUsersRequest::default()
+            };
+            omit_unsupported(&mut user, &request);
+            user.grants
+        };
+        assert_eq!(sent(0), [grant(&[Action::Read], "*")]);
+        assert_eq!(sent(Feature::NarrowGrants.version()), grants);
     }
 }

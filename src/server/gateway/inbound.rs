@@ -39,7 +39,7 @@ pub(super) fn operation_of(path: &str) -> LinkOperation {
         ("DeliveryService", "Pull" | "Settle") | ("DecodedService", "Tail" | "ConsumeSession" | "Work") => {
             RemoteRight::Read
         }
-        ("ConsumerService", "ConsumeSession" | "GetConsumer" | "ListConsumers") => RemoteRight::Read,
+        ("ConsumerService", "ConsumeSession" | "GetConsumer" | "ListConsumers" | "SettlePending") => RemoteRight::Read,
         ("ReadService", _) | ("StreamService", "GetStream" | "ListStreams") | ("ServerService", _) => RemoteRight::Read,
         ("ConsumerService", "CreateConsumer" | "UpdateConsumer" | "DeleteConsumer" | "ListDeadLetters") => {
             return LinkOperation::DeclareConsumer;

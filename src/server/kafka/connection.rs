@@ -67,6 +67,7 @@ async fn run(kafka: &Arc<Kafka>, socket: Connection, peer: SocketAddr) -> Result
         .service
         .clients
         .attach(&listed, &context, "kafka", header.client_id.as_bytes());
+    kafka.service.audit.count_sign_in(&context, "kafka.sign_in");
     let (input, output) = tokio::io::split(socket);
     let (responses, queued) = mpsc::channel(IN_FLIGHT_MAX);
     let read = async {

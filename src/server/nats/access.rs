@@ -18,6 +18,13 @@ use crate::wire::v1::{AccessMode, Action};
 /// A client can answer at least this many of its most recent requests without a grant.
 const REPLIES_MAX: usize = 8_192;
 
+/// Returns the consumer that has sent a stored message, or an empty string for an advisory. The server writes the reply
+/// subject of a delivery, which has five numbers after the consumer's name.
+pub(super) fn consumer_of<'a>(delivery: &Message<'a>) -> &'a str {
+    let reply = delivery.reply.strip_suffix("._").unwrap_or(delivery.reply);
+    reply.rsplit('.').nth(5).unwrap_or_default()
+}
+
 pub(super) struct Access {
     pub context: RequestContext,
     pub namespace: String,
@@ -57,8 +64,10 @@ impl Access {
         }
     }
 
-    pub fn may_receive(&self, stream: &str, subject: &str) -> bool {
-        self.context.require_delivery(&self.namespace, stream, subject).is_ok()
+    pub fn may_receive(&self, stream: &str, consumer: &str, subject: &str) -> bool {
+        self.context
+            .require_delivery(&self.namespace, stream, consumer, subject)
+            .is_ok()
     }
 
     pub fn may_subscribe(&self, filter: &str) -> bool {
@@ -113,7 +122,7 @@ impl Access {
         }
         // Anyone who can see a push consumer knows its inbox, so the subscription alone proves nothing.
         if !message.stream.is_empty() {
-            return self.may_receive(message.stream, message.stored_subject);
+            return self.may_receive(message.stream, consumer_of(message), message.stored_subject);
         }
         // A wildcard grant can cover other users' inboxes, but must not reveal the streams that they read.
         if let Some(requester) = message.requester() {
@@ -127,5 +136,25 @@ impl Access {
             young.insert(xxh3_128(message.reply.as_bytes()));
         }
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_forms_of_an_ack_subject_name_the_consumer() {
+        for (reply, consumer) in [
+            ("$JS.ACK.payments.fraud.01.002.3.4.5", "fraud"),
+            ("$JS.ACK._.ab12-1.payments.fraud.1.2.3.4.5._", "fraud"),
+            ("", ""),
+        ] {
+            let delivery = Message {
+                reply,
+                ..Message::default()
+            };
+            assert_eq!(consumer_of(&delivery), consumer);
+        }
     }
 }

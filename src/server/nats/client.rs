@@ -294,11 +294,11 @@ impl Subscriber for Receiver {
         })
     }
 
-    fn may_consume(&self, deliver_subject: &str, stream: &str, stored_subject: &str) -> bool {
+    fn may_consume(&self, deliver_subject: &str, stream: &str, consumer: &str, stored_subject: &str) -> bool {
         if *self.filter != *deliver_subject {
             return false;
         }
-        let is_allowed = self.client.access.may_receive(stream, stored_subject);
+        let is_allowed = self.client.access.may_receive(stream, consumer, stored_subject);
         if !is_allowed {
             self.notify_denied();
         }

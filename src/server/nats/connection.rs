@@ -57,6 +57,7 @@ pub(super) async fn serve(nats: Arc<Nats>, socket: Connection, framing: Framing,
         protocol,
         name.map_or(&[], |name| name.as_bytes()),
     );
+    nats.service.audit.count_sign_in(&context, "nats.sign_in");
     let client = Client::new(&nats, id, peer, options, Access::new(context));
     let mut reader = Reader::register(nats.clone(), client.clone());
     let forwarder = reader.router.forwarder.clone();

@@ -65,8 +65,8 @@ use crate::control::operations::Operations;
 use crate::control::upgrade::Upgrades;
 
 pub use self::access::{
-    AuthenticationFailure, Credentials, DenialCounts, Denials, NATS_CONFIG_KEY, Permission, RequestContext,
-    SESSION_LIFETIME, Subjects, is_inbox,
+    AuthenticationFailure, ConsumerTarget, Credentials, DenialCounts, Denials, NATS_CONFIG_KEY, Permission,
+    RequestContext, SESSION_LIFETIME, Subjects, is_inbox,
 };
 pub use self::admin::access::AccessHandler;
 pub use self::admin::backup::BackupHandler;
@@ -227,6 +227,7 @@ impl Service {
                 resolver: resolver.clone(),
                 topology: topology.clone(),
                 directory: directory.clone(),
+                audit: audit.clone(),
             }),
             consumers: Arc::new(ConsumerHandler {
                 broker: broker.clone(),
@@ -278,6 +279,7 @@ impl Service {
             quarantine: Arc::new(QuarantineHandler {
                 control: control.clone(),
                 admission: admission.clone(),
+                audit: audit.clone(),
             }),
             recovery: Arc::new(RecoveryHandler {
                 operations: operations.clone(),
@@ -293,6 +295,7 @@ impl Service {
                 namespace_quota: namespace_quota.clone(),
                 topology: topology.clone(),
                 tier,
+                audit: audit.clone(),
                 proposed_tails: Default::default(),
             }),
             upgrades: Arc::new(UpgradeHandler {

@@ -82,7 +82,7 @@ impl ConsumerHandler {
             .ok()?;
         // The consumer may have been replaced by one that the caller must not see.
         context
-            .require_consumer(&of.namespace, &of.stream, found.filters())
+            .require_consumer(&of.namespace, &of.stream, found.target())
             .ok()?;
         Some(found.spec())
     }

@@ -22,7 +22,8 @@ pub struct Caller {
 
 /// The node has a stream and a bucket that are both named `orders`, and the consumer `worker`.
 pub struct Matrix {
-    /// Each user is named after its actions. `neighbour` has every action on other streams.
+    /// Each user is named after its actions. `neighbour` has every action on other streams. `worker` and `rival` have
+    /// every action on the consumer of their own name.
     pub users: BTreeMap<&'static str, Caller>,
     pub anonymous: Caller,
     _cluster: Cluster,
@@ -62,6 +63,9 @@ impl Matrix {
             ("observe", &["observe orders", "observe KV_orders"]),
             ("manage", &["manage orders", "manage KV_orders"]),
             ("operate", &["operate */*"]),
+            ("backup", &["backup */*"]),
+            ("worker", &["consume,observe,manage default/orders/worker"]),
+            ("rival", &["consume,observe,manage default/orders/rival"]),
             ("manage-operate", &["manage orders", "manage KV_orders", "operate */*"]),
             ("publish-read", &["publish,read orders", "publish,read KV_orders"]),
         ] {

@@ -118,7 +118,7 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
     }
     let worker = || consumer_spec(stream, "worker", &[]);
     let by_sequence = v1::GetBySequence { shard: 0, sequence: 1 };
-    let any_grant = "publish read consume observe manage operate";
+    let any_grant = "publish read consume observe manage operate backup worker rival";
     match method.name() {
         "CreateBucket" => ("manage", bucket()),
         "Get" if method.parent_service().name() == "KeyValueService" => ("read", key()),
@@ -129,10 +129,14 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
         "Tail" => ("read", encode(json!({"stream": stream}))),
         "WhoAmI" | "GetServerInfo" | "ListStreams" | "ListMirrors" | "ListNamespaceQuotas" => (EVERYONE, Vec::new()),
         "SetAccessMode" | "GetAccessReport" | "CreateUser" | "GetUser" | "ListUsers" | "UpdateUser" | "DeleteUser"
-        | "CreateRole" | "ListRoles" | "UpdateRole" | "DeleteRole" | "SetNamespaceQuota" => ("", Vec::new()),
-        "SetIssuer" | "ListIssuers" | "DeleteIssuer" => ("", Vec::new()),
+        | "CreateRole" | "UpdateRole" | "DeleteRole" | "SetNamespaceQuota" => ("", Vec::new()),
+        "SetIssuer" | "DeleteIssuer" => ("", Vec::new()),
+        "ExportUsers" | "ListRoles" | "ListIssuers" => ("backup", Vec::new()),
         "RenewSessions" => (EVERYONE, encode(json!({"renewalId": "0123456789abcdef"}))),
-        "GetCluster" | "ListNodes" | "WatchEvents" | "Plan" | "ListRemotes" | "GetUpgrade" => ("operate", Vec::new()),
+        "GetCluster" | "ListNodes" | "WatchEvents" | "Plan" | "ListRemotes" | "GetUpgrade" => {
+            ("operate backup", Vec::new())
+        }
+        "GetProtection" | "ListLinkPolicies" | "GetRegionStatus" | "GetSettings" => ("operate backup", Vec::new()),
         "StepDown" | "MoveReplica" | "DrainNode" | "UndrainNode" | "RemoveNode" | "SetRemote" | "RemoveRemote"
         | "UpdateUpgrade" => ("operate", Vec::new()),
         "VerifyData" | "GetTier" | "VerifyTier" => ("operate", Vec::new()),
@@ -142,10 +146,12 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
         "RunTierJob" | "MoveTier" | "UnsetTier" => ("", Vec::new()),
         "ListQuarantined" | "ReadQuarantined" | "DropQuarantined" | "Recover" => ("", Vec::new()),
         "ListLockouts" => ("operate", Vec::new()),
-        "ExportUsers" | "RestoreUsers" | "AdoptUsers" => ("", Vec::new()),
-        "RecordBackup" | "ListBackups" | "ForgetBackup" => ("operate", Vec::new()),
-        // These need both `read` and `observe`, or both `manage` and `publish`.
-        "ExportShard" => ("", request!(ExportShardRequest, name: stream)),
+        "RestoreUsers" | "AdoptUsers" => ("", Vec::new()),
+        "RecordBackup" | "ListBackups" => ("operate backup", Vec::new()),
+        "ForgetBackup" => ("operate", Vec::new()),
+        // Otherwise this needs both `read` and `observe`.
+        "ExportShard" => ("backup", request!(ExportShardRequest, name: stream)),
+        // These need both `manage` and `publish`.
         "BeginRestore" => ("", request!(BeginRestoreRequest, spec: spec(stream, &[]))),
         "RestoreShard" => ("", request!(RestoreShardRequest, name: stream)),
         "ImportNats" => ("", request!(ImportNatsRequest, name: stream)),
@@ -159,14 +165,12 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
             request!(ConvertNatsStreamRequest, config: format!(r#"{{"name":"{stream}"}}"#)),
         ),
         "FinishRestore" => ("", request!(FinishRestoreRequest, name: stream)),
-        "GetProtection" | "RecordFailover" | "EndFailover" | "SetLinkSharing" | "ListLinkPolicies" => {
-            ("operate", Vec::new())
-        }
-        "GetRegionStatus" | "UnprotectRegion" | "LowerDurability" => ("operate", Vec::new()),
-        "GetSettings" | "SetSettings" => ("operate", Vec::new()),
+        "RecordFailover" | "EndFailover" | "SetLinkSharing" => ("operate", Vec::new()),
+        "UnprotectRegion" | "LowerDurability" => ("operate", Vec::new()),
+        "SetSettings" => ("operate", Vec::new()),
         // This needs `operate`, and `manage` on all streams.
         "ProtectRegion" => ("", Vec::new()),
-        "GetReport" => ("observe operate", request!(GetReportRequest, stream: stream)),
+        "GetReport" => ("observe operate backup", request!(GetReportRequest, stream: stream)),
         "GetStream" => (any_grant, request!(GetStreamRequest, name: stream)),
         // The first field of both requests is a stream.
         "CreateStream" | "EnsureStream" | "CheckSpecs" => {
@@ -220,7 +224,7 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
             ("read", v1::ReadSessionRequest { frame }.encode_to_vec())
         }
         "CreateConsumer" => (
-            "consume manage",
+            "consume manage worker",
             v1::CreateConsumerRequest {
                 spec: Some(worker()),
                 ensure: false,
@@ -228,35 +232,46 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
             .encode_to_vec(),
         ),
         "GetConsumer" => (
-            "consume observe manage operate",
+            "consume observe manage operate backup worker",
             request!(GetConsumerRequest, stream: stream, name: "worker"),
         ),
         "ListConsumers" => (
-            "consume observe manage operate",
+            "consume observe manage operate backup worker rival",
             request!(ListConsumersRequest, stream: stream),
         ),
-        "UpdateConsumer" => ("manage", request!(UpdateConsumerRequest, spec: worker())),
+        "UpdateConsumer" => ("manage worker", request!(UpdateConsumerRequest, spec: worker())),
+        // No consumer has this ID, so there is none to check. `consumers.rs` tests real deletions.
         "DeleteConsumer" => (
-            "manage",
+            "manage worker rival",
             request!(DeleteConsumerRequest, stream: stream, name: "worker", id: 1u64),
         ),
-        "ResetConsumer" => ("manage", request!(ResetConsumerRequest, stream: stream, name: "worker")),
+        "ResetConsumer" => (
+            "manage worker",
+            request!(ResetConsumerRequest, stream: stream, name: "worker"),
+        ),
         "ReleaseConsumer" => (
-            "manage",
+            "manage worker",
             request!(ReleaseConsumerRequest, stream: stream, name: "worker"),
         ),
         "ListDeadLetters" => (
-            "consume",
+            "consume worker",
             request!(ListDeadLettersRequest, stream: stream, name: "worker"),
         ),
         "SettleDeadLetters" => (
-            "consume manage",
+            "consume manage worker",
             request!(SettleDeadLettersRequest, stream: stream, name: "worker"),
         ),
-        "Pull" => ("consume", encode(json!({"stream": stream, "consumer": "worker"}))),
-        "Settle" => ("consume", encode(json!({"acks": [{"token": ack_token(stream)}]}))),
+        "SettlePending" => ("consume worker", encode(json!({"stream": stream, "name": "worker"}))),
+        "Pull" => (
+            "consume worker",
+            encode(json!({"stream": stream, "consumer": "worker"})),
+        ),
+        "Settle" => (
+            "consume worker",
+            encode(json!({"acks": [{"token": ack_token(stream)}]})),
+        ),
         "Work" => (
-            "consume",
+            "consume worker",
             encode(json!({"open": {"stream": stream, "consumer": "worker"}})),
         ),
         "ConsumeSession" => {
@@ -266,7 +281,7 @@ fn case(method: &MethodDescriptor, stream: &str) -> (&'static str, Vec<u8>) {
                 ..Default::default()
             };
             let frame = Some(v1::consume_session_request::Frame::Open(open));
-            ("consume", v1::ConsumeSessionRequest { frame }.encode_to_vec())
+            ("consume worker", v1::ConsumeSessionRequest { frame }.encode_to_vec())
         }
         other => panic!("add a request for the method {other}, and the users who may call it"),
     }

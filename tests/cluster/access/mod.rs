@@ -1,5 +1,6 @@
 //! Authentication, authorization, revocation and per-user quotas.
 
+mod consumers;
 mod credentials;
 mod matrix;
 mod methods;

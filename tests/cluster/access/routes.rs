@@ -12,7 +12,7 @@ fn variants(operation: &str) -> Vec<(&'static str, &'static str, Header)> {
     match operation {
         "publish" => vec![("publish", "", None), ("publish", "?stream={stream}", None)],
         "read" => vec![("read", "", None), ("read", "", EVENTS)],
-        "next" | "ack" => vec![("consume", "", None)],
+        "next" | "ack" => vec![("consume worker", "", None)],
         "createBucket" => vec![("manage", "", None)],
         "getKey" => vec![("read", "", None), ("read", "", Some(("if-none-match", "*")))],
         "listKeys" => vec![("read", "", None), ("read", "?watch=*", EVENTS)],

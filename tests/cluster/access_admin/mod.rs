@@ -2,6 +2,7 @@
 
 mod audit;
 mod carried;
+mod effects;
 mod gateways;
 mod quotas;
 mod users;

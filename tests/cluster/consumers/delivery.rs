@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use mainstem::client::proto::{Ack, AckKind, AckPolicy, ConsumerSharing, ConsumerSpec};
+use mainstem::client::proto::{
+    AckKind, AckPolicy, ConsumerSharing, ConsumerSpec, MessagePosition, SettlePendingRequest,
+};
 use mainstem::client::{Client, Consumer, Delivered, Message};
 
 use super::{client_of, number, publish, spec, stream};
@@ -181,17 +183,21 @@ async fn confirmed_ack_discards_an_early_redelivery() {
     let (_node, client) = node_with_stream().await;
     client.create_consumer("jobs", long_ack_wait("c")).await.unwrap();
     let mut consumer = client.consumer("jobs", "c").prefetch(4).open().await.unwrap();
-    let described = client.get_consumer("jobs", "c").await.unwrap();
     for n in 0..50 {
         publish(&client, n..n + 1).await;
         let message = take(&mut consumer).await;
         assert_eq!((number(&message.payload), message.attempt()), (n, 1));
-        let nak = Ack {
-            sequence: message.sequence,
+        let nak = SettlePendingRequest {
+            stream: "jobs".into(),
+            name: "c".into(),
+            position: Some(MessagePosition {
+                shard: 0,
+                sequence: message.sequence,
+            }),
             kind: AckKind::Return.into(),
             ..Default::default()
         };
-        client.settle_pending(&described, nak).await.unwrap();
+        client.settle_pending(nak).await.unwrap();
         // Vary the delay, so that the second copy is sometimes prefetched and sometimes still in flight.
         tokio::time::sleep(Duration::from_millis(n % 10)).await;
         message.ack_confirmed().await.unwrap();

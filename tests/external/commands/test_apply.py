@@ -151,3 +151,11 @@ def test_values_mean_the_same_as_with_flags(applied):
     text = "streams.s = { sources = ['orders'], placement = 'any', subject-transform = 's.*=s.t.*' }\n"
     assert run(applied, "apply -", text + "consumers.s.c = { max-ack-pending = -1, backoff = 'none' }") == ""
     assert "1 to 64" in run(applied, "apply -", "buckets.b.history = 0", code=2)
+
+
+def test_grant_is_narrowed_to_a_consumer_and_widened_again(applied):
+    for stream in ("orders/billing", "orders/bill*", "orders"):
+        file = f'[users.app]\ngrants = [{{ actions = ["consume"], stream = "{stream}" }}]\n'
+        run(applied, "apply - --prune --yes", file)
+        assert run(applied, "apply - --prune", file) == ""
+        assert f'stream = "{stream}"' in run(applied, "export").split("[users.app]")[1].split("[users.")[0]

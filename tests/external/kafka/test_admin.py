@@ -85,7 +85,8 @@ def closed(tmp_path_factory):
 
         user.admin = user("admin", "--role=admin")
         flags.append(f"--key-file={folder}/admin.key")
-        cli(server.address, "access", "close", "--yes", *flags)
+        user.run = lambda line: cli(server.address, *line.split(), *flags)
+        user.run("access close --yes")
         yield user
 
 
@@ -144,6 +145,41 @@ def test_group_is_closed_to_users_of_other_topics(closed):
         group.clients[1].subscribe(["private"])
         group.poll_until(lambda: group.rebalances > 1)
         assert group.clients[0].assignment()
+
+
+def test_grant_names_a_group(closed):
+    topic, own, foreign = "payments", "acme.fraud", "acme.ledger"
+    create(closed.admin, topic)
+    produce(closed.admin, topic, [b"v"])
+    commit(closed.admin, foreign, topic, 0)
+    fraud = closed("fraud", f"--consume={topic}/acme.f*", f"--manage={topic}/{own}")
+    join({**fraud, "group.id": own}, topic)
+    commit(fraud, own, topic, 1)
+    assert (committed(fraud, own, topic).offset, len(read(fraud, topic))) == (1, 1)
+    assert [group.group_id for group in admin(fraud, "list_consumer_groups").valid] == [own]
+    # All users share the coordinator's index of groups.
+    assert foreign in [group.group_id for group in admin(closed.admin, "list_consumer_groups").valid]
+
+    assert "GROUP_AUTHORIZATION_FAILED" in error_of(join, {**fraud, "group.id": foreign}, topic)
+    assert "GROUP_AUTHORIZATION_FAILED" in error_of(commit, fraud, foreign, topic, 1)
+    assert "GROUP_AUTHORIZATION_FAILED" in error_of(committed, fraud, foreign, topic)
+    assert "GROUP_ID_NOT_FOUND" in error_of(admin, fraud, "delete_consumer_groups", foreign)
+    assert "AUTHORIZATION_FAILED" in error_of(admin, fraud, "delete_topics", topic)
+    assert committed(closed.admin, foreign, topic).offset == 0
+    admin(fraud, "delete_consumer_groups", own)
+    until(lambda: "kafka.sign_in" in closed.run("access audit"))
+
+
+def test_member_loses_its_group_with_its_grant(closed):
+    create(closed.admin, "refunds")
+    wide = closed("wide", "--consume=refunds", "--consume=refunds/other")
+    with Members(closed.admin, "refunds") as group:
+        group.add()
+        group.add(wide)
+        group.poll_until(lambda: len(admin(closed.admin, "describe_consumer_groups", "refunds").members) > 1)
+        assert not error_of(admin, wide, "describe_consumer_groups", "refunds")
+        closed.run("revoke wide consume refunds")
+        assert "GROUP_AUTHORIZATION_FAILED" in error_of(admin, wide, "describe_consumer_groups", "refunds")
 
 
 @pytest.mark.parametrize("wrong", [{"sasl.password": "guess"}, {"sasl.mechanism": "SCRAM-SHA-256"}])

@@ -257,3 +257,35 @@ async def test_grants_limit_core_subjects_and_streams(closed: Closed) -> None:
         closed.run("revoke app read * --subject echo")
         assert 'subscription to "echo"' in await closed.next_error()
         assert eavesdropper.pending_msgs == 0
+
+
+@run
+async def test_grant_names_a_consumer(closed: Closed) -> None:
+    key = closed.run("user create fraud --consume payments/fraud*")
+    async with await closed.connect(token=closed.admin_key) as admin, await closed.connect(token=key) as app:
+        manager, js = admin.jetstream(timeout=TIMEOUT), app.jetstream(timeout=TIMEOUT)
+        await manager.add_stream(name="payments", subjects=["payments"])
+        await manager.publish("payments", b"1")
+        await manager.add_consumer("payments", durable_name="ledger")
+        await js.add_consumer("payments", durable_name="fraud")
+        assert [info.name for info in await js.consumers_info("payments")] == ["fraud"]
+        for denied in [js.consumer_info("payments", "ledger"), js.add_consumer("payments", durable_name="other")]:
+            with pytest.raises(APIError, match="mainstem grant fraud consume payments/"):
+                await denied
+
+        pull = "$JS.API.CONSUMER.MSG.NEXT.payments."
+        own = await app.request(f"{pull}fraud", b"", TIMEOUT)
+        await own.ack_sync(TIMEOUT)
+        assert (own.data, (await app.request(f"{pull}ledger", b"", TIMEOUT)).data) == (b"1", b"")
+        await app.publish((await admin.request(f"{pull}ledger", b"", TIMEOUT)).reply, b"+ACK")
+        assert 'publish to "$js.ack.payments.ledger"' in await closed.next_error()
+        assert (await manager.consumer_info("payments", "ledger")).num_ack_pending == 1
+
+        subscriptions = {name: await app.subscribe(f"_INBOX.{name}") for name in ("fraud-push", "ledger-push")}
+        await app.flush()
+        for name in subscriptions:
+            await manager.add_consumer("payments", durable_name=name, deliver_subject=f"_INBOX.{name}")
+        assert (await subscriptions["fraud-push"].next_msg(TIMEOUT)).data == b"1"
+        assert 'subscription to "_inbox.ledger-push"' in await closed.next_error()
+        assert subscriptions["ledger-push"].pending_msgs == 0
+    await asyncio.to_thread(until, lambda: "nats.sign_in" in closed.run("access audit"))

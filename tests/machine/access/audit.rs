@@ -2,10 +2,11 @@
 
 use mainstem::machine::meta::{AUDIT_BATCH_MAX, AUDIT_RESERVE, AUDIT_TRIM_MAX};
 use mainstem::model::limits::{AUDIT_EVENT_BYTES_MAX, AUDIT_PENDING_MAX};
+use mainstem::protocol::feature::Feature;
 use prost::Message;
 
 use super::*;
-use crate::support::catalog::load;
+use crate::support::catalog::{load, node};
 
 fn last_event(catalog: &Catalog) -> Arc<pb::AuditEvent> {
     catalog.machine.audit().iter().last().unwrap().clone()
@@ -189,4 +190,42 @@ fn event_ids_are_not_reused_after_a_trim_or_a_rescue() {
     assert_eq!(event.action, "cluster.rescue");
     assert!(event.id > last_event(&catalog).id);
     assert_eq!(survivor.machine.access(), catalog.machine.access());
+}
+
+#[test]
+fn new_node_is_recorded_but_not_its_restart() {
+    let version = Feature::AuditedJoins.version();
+    let join = |id, incarnation| {
+        Op::JoinNode(pb::JoinNode {
+            incarnation,
+            cluster_version_max: version,
+            ..node(id)
+        })
+    };
+    let joined = |catalog: &Catalog| {
+        let events = catalog
+            .machine
+            .audit()
+            .iter()
+            .filter(|event| event.action == "node.join");
+        Vec::from_iter(events.map(|event| event.target.clone()))
+    };
+    let mut catalog = closed_catalog(1);
+    catalog.by = None;
+    catalog.apply_ok(join(2, 1));
+    assert!(
+        joined(&catalog).is_empty(),
+        "an older replica would not queue the event"
+    );
+    catalog.upgrade(version);
+    catalog.apply_ok(join(3, 1));
+    catalog.apply_ok(join(3, 2));
+    assert_eq!(joined(&catalog), [node(3).name]);
+
+    // A new node may be needed to bring the audit stream back.
+    catalog.by = actor("anna", "anna01");
+    fill(&mut catalog, AUDIT_PENDING_MAX);
+    catalog.by = None;
+    catalog.apply_unchecked("", join(4, 1));
+    assert_eq!(joined(&catalog), [node(3).name, node(4).name]);
 }

@@ -46,7 +46,10 @@ fn empty_fields_never_mean_everything() {
         error(grant(&[Read], "a", &["a", ""])),
         GrantError::Subject { position: 2, .. }
     ));
-    assert_eq!(error(grant(&[Operate], "*", &[">"])), GrantError::NarrowOperate);
+    assert_eq!(
+        error(grant(&[Operate], "*", &[">"])),
+        GrantError::NotClusterWide("operate")
+    );
     assert_eq!(
         error(grant(&[Read], "a", &[api_key("abc123").expose()])),
         GrantError::SubjectIsKey

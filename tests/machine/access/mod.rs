@@ -7,6 +7,7 @@ mod grants;
 mod issuers;
 mod keys;
 mod modes;
+mod narrow;
 mod users;
 
 use std::sync::Arc;

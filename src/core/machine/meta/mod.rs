@@ -44,7 +44,6 @@ mod tombstones;
 
 use std::sync::Arc;
 
-use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::placement::ClusterShape;
@@ -58,8 +57,8 @@ use crate::wire::v1::{AccessMode, StreamSpec, StreamState};
 
 use access::AccessRules;
 pub use access::{
-    ADMIN_USER, AccessView, Account, CARRY_USERS_MAX, LinkScope, Resource, RoleView, Route, UserView,
-    check_access_command, check_carried_user, needs_tokens,
+    ADMIN_USER, AccessView, Account, CARRY_USERS_MAX, LinkScope, Resource, RoleView, Route, UserView, access_features,
+    check_access_command, check_carried_user,
 };
 pub use audit::{
     AUDIT_BATCH_MAX, AUDIT_RESERVE, AUDIT_TRIM_MAX, AuditQueue, audit_replicas_due, bounded_event, protected_namespace,
@@ -301,8 +300,8 @@ impl MetaMachine {
         if access::adds_password(op) {
             self.cluster.require(FrozenRule::Passwords)?;
         }
-        if needs_tokens(op) {
-            self.cluster.require(Feature::Tokens)?;
+        for feature in access_features(op) {
+            self.cluster.require(feature)?;
         }
         audit::check_protection(&self.cluster, &self.nodes, &self.groups, &self.streams, op)
     }

@@ -2,10 +2,10 @@
 
 use std::borrow::Cow;
 
-use super::grant::Actions;
+use super::grant::{Actions, CLUSTER_ACTIONS, action_name};
 use crate::model::access::{ANONYMOUS, split_user_name};
 use crate::wire::spec::DEFAULT_NAMESPACE;
-use crate::wire::v1::{self, Action};
+use crate::wire::v1;
 
 /// Quotes a word for a POSIX shell, unless it needs no quotes.
 pub fn quote(word: &str) -> Cow<'_, str> {
@@ -31,7 +31,10 @@ pub fn grant_command(user: &str, user_exists: bool, grant: &v1::Grant) -> String
     if !user_exists {
         commands.push(create_command(user));
     }
-    let on_streams: Actions = grant.actions().filter(|action| *action != Action::Operate).collect();
+    let on_streams: Actions = grant
+        .actions()
+        .filter(|action| !CLUSTER_ACTIONS.contains(action))
+        .collect();
     if on_streams != Actions::default() {
         let mut options = String::new();
         for subject in grant.subjects.iter().filter(|subject| *subject != ">") {
@@ -48,8 +51,8 @@ pub fn grant_command(user: &str, user_exists: bool, grant: &v1::Grant) -> String
             format!("mainstem grant {user} {on_streams} {stream}{options}")
         });
     }
-    if grant.actions().any(|action| action == Action::Operate) {
-        commands.push(format!("mainstem grant {} operate", quote(user)));
+    for action in grant.actions().filter(|action| CLUSTER_ACTIONS.contains(action)) {
+        commands.push(format!("mainstem grant {} {}", quote(user), action_name(action)));
     }
     commands.join(" && ")
 }

@@ -3,21 +3,72 @@
 use std::fmt;
 
 use crate::model::Filter;
-use crate::model::access::{NameError, NamePattern, contains_key};
+use crate::model::access::{NameError, NamePattern, StreamPattern, contains_key};
 use crate::model::limits::{GRANT_SUBJECTS_MAX, GRANTS_BYTES_MAX, GRANTS_MAX, SHORT_SUBJECT_BYTES_MAX};
 use crate::model::subject::SubjectError;
 use crate::wire::spec::DEFAULT_NAMESPACE;
 use crate::wire::v1::{self, Action};
 
 /// All actions, in the order of their numbers.
-pub(super) const ACTIONS: [Action; 6] = [
+const ACTIONS: [Action; 7] = [
     Action::Publish,
     Action::Read,
     Action::Consume,
     Action::Observe,
     Action::Manage,
     Action::Operate,
+    Action::Backup,
 ];
+/// The actions that apply only to the whole cluster. Each includes `observe`.
+pub const CLUSTER_ACTIONS: [Action; 2] = [Action::Operate, Action::Backup];
+/// The actions that a grant can limit to consumers.
+const CONSUMER_ACTIONS: [Action; 3] = [Action::Consume, Action::Observe, Action::Manage];
+
+/// The consumers of a stream on which a request needs an action.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Consumers<Name> {
+    /// The stream itself, with all its consumers.
+    All,
+    /// At least one consumer, no matter which.
+    Any,
+    /// The consumer with this [`name_in_grants`].
+    One(Name),
+}
+
+impl Consumers<&str> {
+    pub fn into_owned(self) -> Consumers<String> {
+        match self {
+            Self::All => Consumers::All,
+            Self::Any => Consumers::Any,
+            Self::One(name) => Consumers::One(name.to_owned()),
+        }
+    }
+}
+
+impl Consumers<String> {
+    pub fn as_deref(&self) -> Consumers<&str> {
+        match self {
+            Self::All => Consumers::All,
+            Self::Any => Consumers::Any,
+            Self::One(name) => Consumers::One(name.as_str()),
+        }
+    }
+}
+
+/// Returns the name by which grants match a consumer: the ID of its Kafka group, or else its own name.
+pub fn name_in_grants<'a>(name: &'a str, kafka_group: &'a str) -> &'a str {
+    if kafka_group.is_empty() { name } else { kafka_group }
+}
+
+/// Returns whether a grant has the form `STREAM/CONSUMER`.
+pub fn names_consumers(grant: &v1::Grant) -> bool {
+    grant.stream.contains('/')
+}
+
+/// Returns whether a grant requires [`Feature::NarrowGrants`](mainstem_protocol::feature::Feature::NarrowGrants).
+pub fn is_narrow(grant: &v1::Grant) -> bool {
+    names_consumers(grant) || grant.actions().any(|action| action == Action::Backup)
+}
 
 /// Returns the name of an action, as the command line accepts it.
 pub fn action_name(action: Action) -> &'static str {
@@ -29,6 +80,7 @@ pub fn action_name(action: Action) -> &'static str {
         Action::Observe => "observe",
         Action::Manage => "manage",
         Action::Operate => "operate",
+        Action::Backup => "backup",
     }
 }
 
@@ -74,7 +126,7 @@ pub enum GrantError {
     UnknownAction(i32),
     #[error("the grant's namespace is invalid: {0}")]
     Namespace(NameError),
-    #[error("the grant's stream is invalid: {0}; use a name, `PREFIX*` or `*`")]
+    #[error("the grant's stream is invalid: {0}; use a name, `PREFIX*` or `*`, or two of these as `STREAM/CONSUMER`")]
     Stream(NameError),
     #[error("the grant has no subject filter; use `>` for all subjects")]
     NoSubject,
@@ -86,8 +138,10 @@ pub enum GrantError {
     SubjectTooLong,
     #[error("a grant can have at most {GRANT_SUBJECTS_MAX} subject filters; use wildcards to combine them")]
     TooManySubjects,
-    #[error("`operate` applies to the whole cluster, so it requires namespace `*`, stream `*` and subject `>`")]
-    NarrowOperate,
+    #[error("`{0}` applies to the whole cluster, so it requires namespace `*`, stream `*` and subject `>`")]
+    NotClusterWide(&'static str),
+    #[error("a grant that names consumers can have only the actions consume, observe and manage")]
+    NotForConsumers,
     #[error("a user or role can have at most {GRANTS_MAX} grants; use `PREFIX*` patterns or more roles")]
     TooManyGrants,
     #[error("the grants of a user or role can have at most {GRANTS_BYTES_MAX} bytes; use wildcards or more roles")]
@@ -99,7 +153,7 @@ pub enum GrantError {
 pub struct Grant {
     pub actions: Actions,
     pub namespace: NamePattern,
-    pub stream: NamePattern,
+    pub stream: StreamPattern,
     /// Sorted and not empty. No filter covers another.
     pub subjects: Vec<Filter>,
 }
@@ -152,11 +206,16 @@ impl Grant {
         let parsed = Self {
             actions: grant.actions.iter().map(known).collect::<Result<_, _>>()?,
             namespace: NamePattern::parse_namespace(namespace).map_err(GrantError::Namespace)?,
-            stream: NamePattern::parse(&grant.stream).map_err(GrantError::Stream)?,
+            stream: StreamPattern::parse(&grant.stream).map_err(GrantError::Stream)?,
             subjects: parse_subjects(&grant.subjects)?,
         };
-        if parsed.actions.contains(Action::Operate) && !parsed.is_cluster_wide() {
-            return Err(GrantError::NarrowOperate);
+        for action in parsed.actions.iter() {
+            if CLUSTER_ACTIONS.contains(&action) && !parsed.is_cluster_wide() {
+                return Err(GrantError::NotClusterWide(action_name(action)));
+            }
+            if parsed.stream.consumers.is_some() && !CONSUMER_ACTIONS.contains(&action) {
+                return Err(GrantError::NotForConsumers);
+            }
         }
         Ok(parsed)
     }
@@ -170,14 +229,23 @@ impl Grant {
         }
     }
 
-    /// Returns whether the grant's patterns match a stream.
+    /// Returns whether the grant's patterns match a stream. The grant may cover only some of its consumers.
     pub fn applies_to(&self, namespace: &str, stream: &str) -> bool {
-        self.namespace.matches(namespace) && self.stream.matches(stream)
+        self.namespace.matches(namespace) && self.stream.streams.matches(stream)
+    }
+
+    /// Returns whether the grant covers these consumers of its streams.
+    pub fn covers_consumers(&self, wanted: Consumers<&str>) -> bool {
+        self.stream.consumers.as_ref().is_none_or(|pattern| match wanted {
+            Consumers::All => false,
+            Consumers::Any => true,
+            Consumers::One(name) => pattern.matches(name),
+        })
     }
 
     /// Returns whether the grant allows an action on at least some subjects of a stream.
     pub fn allows(&self, action: Action, namespace: &str, stream: &str) -> bool {
-        self.actions.contains(action) && self.applies_to(namespace, stream)
+        self.actions.contains(action) && self.applies_to(namespace, stream) && self.covers_consumers(Consumers::All)
     }
 
     /// Returns whether one of the grant's filters matches every subject that `filter` matches.
@@ -190,9 +258,12 @@ impl Grant {
         self.subjects.iter().any(Filter::is_all)
     }
 
-    /// Returns whether the grant has no restriction on namespaces, streams or subjects.
+    /// Returns whether the grant has no restriction on namespaces, streams, consumers or subjects.
     pub fn is_cluster_wide(&self) -> bool {
-        self.namespace.is_any() && self.stream.is_any() && self.all_subjects()
+        self.namespace.is_any()
+            && self.stream.streams.is_any()
+            && self.stream.consumers.is_none()
+            && self.all_subjects()
     }
 }
 

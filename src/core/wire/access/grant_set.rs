@@ -9,12 +9,12 @@ use prost::Message;
 
 use super::grant::{Grant, GrantError, add_filter};
 use crate::model::Filter;
-use crate::model::access::NamePattern;
+use crate::model::access::{NamePattern, StreamPattern};
 use crate::model::limits::{GRANT_SUBJECTS_MAX, GRANTS_BYTES_MAX, GRANTS_MAX};
 use crate::wire::v1::{self, Action};
 
 /// The namespace pattern, stream pattern and action that a list of subject filters belongs to.
-type Scope = (NamePattern, NamePattern, Action);
+type Scope = (NamePattern, StreamPattern, Action);
 
 fn grant_of((namespace, stream, action): &Scope, subjects: &[Filter]) -> Box<Grant> {
     Box::new(Grant {

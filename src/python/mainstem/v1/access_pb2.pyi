@@ -22,6 +22,7 @@ class Action(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ACTION_OBSERVE: _ClassVar[Action]
     ACTION_MANAGE: _ClassVar[Action]
     ACTION_OPERATE: _ClassVar[Action]
+    ACTION_BACKUP: _ClassVar[Action]
 ACCESS_MODE_UNSPECIFIED: AccessMode
 ACCESS_MODE_OPEN: AccessMode
 ACCESS_MODE_WATCHED: AccessMode
@@ -33,6 +34,7 @@ ACTION_CONSUME: Action
 ACTION_OBSERVE: Action
 ACTION_MANAGE: Action
 ACTION_OPERATE: Action
+ACTION_BACKUP: Action
 
 class Grant(_message.Message):
     __slots__ = ("actions", "namespace", "stream", "subjects")

@@ -351,6 +351,26 @@ class SettleDeadLettersResponse(_message.Message):
     settled: int
     def __init__(self, settled: _Optional[int] = ...) -> None: ...
 
+class SettlePendingRequest(_message.Message):
+    __slots__ = ("namespace", "stream", "name", "position", "kind", "reason")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    stream: str
+    name: str
+    position: MessagePosition
+    kind: AckKind
+    reason: str
+    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., name: _Optional[str] = ..., position: _Optional[_Union[MessagePosition, _Mapping]] = ..., kind: _Optional[_Union[AckKind, str]] = ..., reason: _Optional[str] = ...) -> None: ...
+
+class SettlePendingResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class MessagePosition(_message.Message):
     __slots__ = ("shard", "sequence")
     SHARD_FIELD_NUMBER: _ClassVar[int]

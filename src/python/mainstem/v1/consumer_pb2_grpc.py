@@ -59,6 +59,11 @@ class ConsumerServiceStub(object):
                 request_serializer=mainstem_dot_v1_dot_consumer__pb2.SettleDeadLettersRequest.SerializeToString,
                 response_deserializer=mainstem_dot_v1_dot_consumer__pb2.SettleDeadLettersResponse.FromString,
                 )
+        self.SettlePending = channel.unary_unary(
+                '/mainstem.v1.ConsumerService/SettlePending',
+                request_serializer=mainstem_dot_v1_dot_consumer__pb2.SettlePendingRequest.SerializeToString,
+                response_deserializer=mainstem_dot_v1_dot_consumer__pb2.SettlePendingResponse.FromString,
+                )
         self.ConsumeSession = channel.stream_stream(
                 '/mainstem.v1.ConsumerService/ConsumeSession',
                 request_serializer=mainstem_dot_v1_dot_consumer__pb2.ConsumeSessionRequest.SerializeToString,
@@ -128,6 +133,14 @@ class ConsumerServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SettlePending(self, request, context):
+        """Retries or skips one of the `oldest_pending` messages of a shard, whichever client holds it. Fails with NO_MESSAGE for
+        any other message. Unlike an ack, it is recorded in the audit log.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ConsumeSession(self, request_iterator, context):
         """Streams messages with credit-based flow control, and accepts acks.
         """
@@ -182,6 +195,11 @@ def add_ConsumerServiceServicer_to_server(servicer, server):
                     servicer.SettleDeadLetters,
                     request_deserializer=mainstem_dot_v1_dot_consumer__pb2.SettleDeadLettersRequest.FromString,
                     response_serializer=mainstem_dot_v1_dot_consumer__pb2.SettleDeadLettersResponse.SerializeToString,
+            ),
+            'SettlePending': grpc.unary_unary_rpc_method_handler(
+                    servicer.SettlePending,
+                    request_deserializer=mainstem_dot_v1_dot_consumer__pb2.SettlePendingRequest.FromString,
+                    response_serializer=mainstem_dot_v1_dot_consumer__pb2.SettlePendingResponse.SerializeToString,
             ),
             'ConsumeSession': grpc.stream_stream_rpc_method_handler(
                     servicer.ConsumeSession,
@@ -348,6 +366,23 @@ class ConsumerService(object):
         return grpc.experimental.unary_unary(request, target, '/mainstem.v1.ConsumerService/SettleDeadLetters',
             mainstem_dot_v1_dot_consumer__pb2.SettleDeadLettersRequest.SerializeToString,
             mainstem_dot_v1_dot_consumer__pb2.SettleDeadLettersResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def SettlePending(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/mainstem.v1.ConsumerService/SettlePending',
+            mainstem_dot_v1_dot_consumer__pb2.SettlePendingRequest.SerializeToString,
+            mainstem_dot_v1_dot_consumer__pb2.SettlePendingResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

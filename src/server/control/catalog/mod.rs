@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use encode::outcome_from_pb;
@@ -25,7 +24,7 @@ use super::{AdminError, Origin, unexpected_response};
 use crate::base::RetryClass;
 use crate::base::boxed;
 use crate::error::{NO_QUORUM_PREFIX, NO_QUORUM_SUFFIX};
-use crate::machine::meta::{bounded_event, check_access_command, needs_tokens, protected_namespace};
+use crate::machine::meta::{access_features, bounded_event, check_access_command, protected_namespace};
 use crate::machine::{GroupOutcome, MetaOutcome, MetaRejection};
 use crate::model::access::SYSTEM_NAMESPACE;
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
@@ -150,9 +149,9 @@ impl Catalog {
     fn check_command(&self, op: &pb::meta_command::Op) -> Result<(), MetaRejection> {
         let view = &self.local.view;
         check_access_command(op)?;
-        if needs_tokens(op) && !Feature::Tokens.is_active(view.feature_level()) {
+        if let Some(feature) = access_features(op).find(|feature| !feature.is_active(view.feature_level())) {
             return Err(MetaRejection::UpgradeNeeded {
-                needed: Feature::Tokens.version(),
+                needed: feature.version(),
                 active: view.feature_level(),
             });
         }

@@ -25,9 +25,11 @@ impl ReportBudget {
                 return None;
             }
             let (backlog, backlog_is_upper_bound) = backlog(shard, &status, at);
+            let spec = status.consumer.spec.as_ref();
             let position = pb::ConsumerPosition {
                 id: status.consumer.id,
                 name: status.name().to_owned(),
+                kafka_group: spec.map(|spec| spec.kafka_group.clone()).unwrap_or_default(),
                 filters: status.filters().to_vec(),
                 backlog,
                 backlog_is_upper_bound,
@@ -40,7 +42,7 @@ impl ReportBudget {
                     0 => first_unclaimed(shard, &status, at).get(),
                     _ => status.ack_floor,
                 },
-                paused_until_us: status.consumer.spec.as_ref().and_then(|spec| spec.paused_until_us),
+                paused_until_us: spec.and_then(|spec| spec.paused_until_us),
                 oldest_pending: status.oldest_pending.first().cloned(),
             };
             self.used_bytes += position.encoded_len();

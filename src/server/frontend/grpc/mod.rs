@@ -432,6 +432,7 @@ grpc!(ConsumerService {
     #[routed] consumers.release_consumer: ReleaseConsumerRequest -> ReleaseConsumerResponse;
     #[routed] dead_letters.list_dead_letters: ListDeadLettersRequest -> ListDeadLettersResponse;
     #[routed] dead_letters.settle_dead_letters: SettleDeadLettersRequest -> SettleDeadLettersResponse;
+    #[routed] delivery.settle_pending: SettlePendingRequest -> SettlePendingResponse;
 }
     type ConsumeSessionStream = Frames<v1::ConsumeSessionResponse>;
 

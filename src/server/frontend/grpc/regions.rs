@@ -371,4 +371,6 @@ routable! {
         |r, _| named(&r.namespace, &r.stream, Usage::FindConsumer(&r.name));
     ConsumerServiceClient.settle_dead_letters: SettleDeadLettersRequest -> SettleDeadLettersResponse,
         |r, _| named(&r.namespace, &r.stream, Usage::Consumer(&r.name));
+    ConsumerServiceClient.settle_pending: SettlePendingRequest -> SettlePendingResponse,
+        |r, _| named(&r.namespace, &r.stream, Usage::Consumer(&r.name));
 }

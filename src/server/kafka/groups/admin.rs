@@ -36,7 +36,7 @@ fn listed(group: &pb::KafkaGroup) -> ListedGroup {
 impl Request<'_> {
     /// Returns whether a record proves to the caller that its group exists. An empty group has no topics to check.
     fn is_evident(&self, group: &pb::KafkaGroup) -> bool {
-        !group.protocol_type.is_empty() && (!group.members.is_empty() || self.allows(VIEW, ""))
+        !group.protocol_type.is_empty() && (!group.members.is_empty() || self.allows(VIEW, &group.id, ""))
     }
 
     /// Returns a group with its revision.
@@ -175,7 +175,7 @@ impl Request<'_> {
         };
         self.existing_group(id, CHANGE).await?;
         let consumers = self.all_offsets(id, Purpose::Delete { received }).await?;
-        let may_manage = |name: &str| self.allows(&[Action::Manage], name);
+        let may_manage = |name: &str| self.allows(&[Action::Manage], id, name);
         if (consumers.is_empty() && !may_manage(""))
             || !consumers.iter().all(|offsets| may_manage(&offsets.stream().spec.name))
         {

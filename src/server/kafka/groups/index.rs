@@ -11,8 +11,8 @@ use super::offsets::{for_offsets, unless_deleted};
 use crate::error::{Code, Error, Result};
 use crate::model::{Revision, StreamId};
 use crate::request::{Request, each};
-use crate::service::StreamView;
 use crate::service::kafka::GroupOffsets;
+use crate::service::{ConsumerTarget, StreamView};
 
 const SCAN_AGE_MAX: Duration = Duration::from_secs(10);
 
@@ -25,7 +25,7 @@ pub enum Purpose {
     Delete { received: Instant },
 }
 
-/// The groups of each topic.
+/// The groups of each topic. All users share it, so check the caller's rights on each group that is taken from it.
 #[derive(Default)]
 pub struct Index(parking_lot::Mutex<HashMap<StreamId, Topic>>);
 
@@ -66,7 +66,7 @@ impl Topic {
     }
 }
 
-/// The topics whose groups the caller may see.
+/// The topics in which the caller may see some groups.
 struct Observed {
     known: Vec<Arc<StreamView>>,
     /// An offline topic whose groups are unknown.
@@ -74,16 +74,19 @@ struct Observed {
 }
 
 impl<'a> Request<'a> {
-    /// Brings the index up to date for the topics whose groups the caller may see.
+    pub(super) fn may_see_group(&self, stream: &StreamView, group: &str) -> bool {
+        let group = ConsumerTarget::kafka_group(group);
+        self.context.may_see_consumer(self.namespace, &stream.spec.name, group)
+    }
+
+    /// Brings the index up to date for the topics in which the caller may see some groups.
     async fn observe_topics(&self, purpose: Purpose) -> Result<Observed> {
         self.catch_up().await.map_err(for_offsets)?;
         let (index, term) = (&self.kafka.group_index, self.kafka.coordinator_term());
         index.0.lock().retain(|id, _| self.service.stream_for_id(*id).is_some());
         let (mut known, mut unknown, mut outdated) = (Vec::new(), None, Vec::new());
         for stream in self.topics() {
-            if stream.taken_over_by().is_some()
-                || !self.context.may_see_consumer(self.namespace, &stream.spec.name, &[])
-            {
+            if stream.taken_over_by().is_some() || !self.context.may_see_groups(self.namespace, &stream.spec.name) {
                 continue;
             }
             let is_known = index.inspect(stream.id, |topic| topic.is_known(term));
@@ -111,7 +114,7 @@ impl<'a> Request<'a> {
         // The entry receives the groups that commit during the scan.
         index.lock().entry(stream.id).or_default();
         let started = Instant::now();
-        let found = unless_deleted(self.service.consumers.kafka_groups(self.context, stream).await)?;
+        let found = unless_deleted(self.service.consumers.kafka_groups(stream).await)?;
         let mut topics = index.lock();
         let topic = topics.entry(stream.id).or_default();
         topic.groups.retain(|_, seen| *seen >= started);
@@ -123,19 +126,25 @@ impl<'a> Request<'a> {
         Ok(())
     }
 
-    /// Returns the IDs of the groups that have offsets.
+    /// Returns the IDs of the groups that have offsets which the caller may see.
     pub(super) async fn groups_with_offsets(&self) -> Result<BTreeSet<String>> {
         let observed = self.observe_topics(Purpose::View).await?;
         let index = self.kafka.group_index.0.lock();
-        let topics = observed.known.iter().filter_map(|stream| index.get(&stream.id));
-        Ok(topics.flat_map(|topic| topic.groups.keys().cloned()).collect())
+        let mut visible = BTreeSet::new();
+        for stream in &observed.known {
+            let groups = index.get(&stream.id).into_iter().flat_map(|topic| topic.groups.keys());
+            visible.extend(groups.filter(|group| self.may_see_group(stream, group)).cloned());
+        }
+        Ok(visible)
     }
 
     /// Returns a group's consumers in all topics. The result is empty only if the group has none.
     pub(super) async fn all_offsets(&self, group: &str, purpose: Purpose) -> Result<Vec<GroupOffsets<'a>>> {
         let Observed { mut known, unknown } = self.observe_topics(purpose).await?;
         let index = &self.kafka.group_index;
-        known.retain(|stream| index.inspect(stream.id, |topic| topic.groups.contains_key(group)));
+        known.retain(|stream| {
+            index.inspect(stream.id, |topic| topic.groups.contains_key(group)) && self.may_see_group(stream, group)
+        });
         let found = each(known, |stream| async move {
             let consumers = &self.service.consumers;
             match unless_deleted(consumers.group_offsets(self.context, &stream, group, false).await) {

@@ -120,8 +120,8 @@ impl Request<'_> {
         }
     }
 
-    /// Records the client of a member, and checks that it may consume its topics.
-    fn identify(&self, member: &mut pb::KafkaMember, caller: Caller<'_>) -> Result<()> {
+    /// Records the client of a member, and checks that it may consume its topics in this group.
+    fn identify(&self, group: &str, member: &mut pb::KafkaMember, caller: Caller<'_>) -> Result<()> {
         if caller
             .id
             .len()
@@ -137,23 +137,16 @@ impl Request<'_> {
         member.instance_id = caller.instance.map(str::to_owned).or(member.instance_id.take());
         (member.user, member.client_id) = (self.context.user().to_owned(), self.header.client_id.to_string());
         member.host = self.context.peer().map(|peer| format!("/{peer}")).unwrap_or_default();
-        // A member without topics, such as a worker of Kafka Connect, must be able to consume something.
-        let has_no_grant = member.topics.is_empty()
-            && !self.allows(JOIN, "")
-            && !member.matched.iter().any(|topic| self.allows(JOIN, &topic.name))
-            && !self.topics().iter().any(|stream| self.allows(JOIN, &stream.spec.name));
+        let has_no_grant = member.topics.is_empty() && !self.may_join(group, member);
         for topic in member
             .topics
             .iter()
             .map(String::as_str)
             .chain(has_no_grant.then_some("*"))
         {
-            let allowed = self.context.require(Permission::on(
-                Action::Consume,
-                self.namespace,
-                &stream_name(topic),
-                Subjects::All,
-            ));
+            let stream = stream_name(topic);
+            let permission = Permission::on(Action::Consume, self.namespace, &stream, Subjects::All);
+            let allowed = self.context.require(permission.for_consumer(group));
             allowed.map_err(|error| Error::new(Code::GroupAuthorizationFailed, error.message))?;
         }
         Ok(())
@@ -201,7 +194,7 @@ impl Request<'_> {
                 .collect(),
             ..Default::default()
         };
-        self.identify(&mut member, caller)?;
+        self.identify(&request.group_id, &mut member, caller)?;
         let join = Join {
             id,
             is_new: request.member_id.is_empty(),
@@ -398,7 +391,7 @@ impl Request<'_> {
                 ));
             }
         }
-        self.identify(member, caller)?;
+        self.identify(&request.group_id, member, caller)?;
         let named = |topic: &String| {
             self.service
                 .stream_for_name(self.namespace, &stream_name(topic))
@@ -410,7 +403,9 @@ impl Request<'_> {
                 .kafka
                 .patterns
                 .topics(self.service, self.namespace, &member.pattern)?;
-            let allowed = topics.iter().filter(|stream| self.allows(JOIN, &stream.spec.name));
+            let allowed = topics
+                .iter()
+                .filter(|stream| self.allows(JOIN, &request.group_id, &stream.spec.name));
             streams.extend(allowed.cloned());
         }
         let streams = BTreeMap::from_iter(

@@ -254,29 +254,43 @@ impl Request<'_> {
             .await
     }
 
-    fn allows(&self, actions: &[Action], topic: &str) -> bool {
+    /// Returns whether the caller has one of the `actions` on a group in one topic.
+    fn allows(&self, actions: &[Action], group: &str, topic: &str) -> bool {
         let stream = stream_name(topic);
         actions.iter().any(|action| {
-            self.context
-                .allows(Permission::on(*action, self.namespace, &stream, Subjects::All))
+            let permission = Permission::on(*action, self.namespace, &stream, Subjects::All);
+            self.context.allows(permission.for_consumer(group))
         })
     }
 
-    /// Groups have no grants of their own. A user without a member needs rights on the topics of all members.
+    /// Returns whether the caller may have this member in a group. A member that names no topic, such as a worker of Kafka
+    /// Connect, must be able to consume something.
+    fn may_join(&self, group: &str, member: &pb::KafkaMember) -> bool {
+        let allows = |topic: &str| self.allows(JOIN, group, topic);
+        if !member.topics.is_empty() {
+            return member.topics.iter().all(|topic| allows(topic));
+        }
+        allows("")
+            || member.matched.iter().any(|topic| allows(&topic.name))
+            || self.topics().iter().any(|stream| allows(&stream.spec.name))
+    }
+
+    /// A grant applies to a group in one topic. A user without a member needs it on the topics of all members. A member
+    /// counts only while its user could still add it, so a revoked user loses its partitions to the others.
     fn authorize(&self, group: &pb::KafkaGroup, actions: &[Action]) -> Result<()> {
-        if self.context.mode() != AccessMode::Closed
-            || group.members.values().any(|member| member.user == self.context.user())
-        {
+        let is_own = |member: &&pb::KafkaMember| member.user == self.context.user();
+        let mut own = group.members.values().filter(is_own);
+        if self.context.mode() != AccessMode::Closed || own.any(|member| self.may_join(&group.id, member)) {
             return Ok(());
         }
-        for member in group.members.values() {
+        for member in group.members.values().filter(|member| !is_own(member)) {
             let mut topics = state::topics_of(member).peekable();
             // Only a grant on all streams matches the empty name.
-            if (topics.peek().is_none() && !self.allows(actions, ""))
-                || !topics.all(|topic| self.allows(actions, topic))
+            if (topics.peek().is_none() && !self.allows(actions, &group.id, ""))
+                || !topics.all(|topic| self.allows(actions, &group.id, topic))
             {
                 let why = format!(
-                    "user {:?} has no grant on the topics of the other members of group {:?}",
+                    "user {:?} has no grant for group {:?} on the topics of its other members",
                     self.context.user(),
                     group.id
                 );

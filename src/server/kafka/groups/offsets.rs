@@ -47,7 +47,16 @@ pub fn unless_deleted<T: Default>(result: Result<T, impl Into<Error>>) -> Result
 impl<'a> Request<'a> {
     async fn offsets(&self, topic: &str, group: &str, create: bool) -> Result<Option<GroupOffsets<'a>>> {
         let (stream, consumers) = (self.topic(topic).await?, &self.service.consumers);
-        let found = consumers.group_offsets(self.context, &stream, group, create).await?;
+        let found = consumers.group_offsets(self.context, &stream, group, create).await;
+        let found = found.map_err(Error::from).map_err(|error| {
+            let has_other_groups = || self.context.may_see_groups(self.namespace, &stream.spec.name);
+            if error.code == Code::TopicAuthorizationFailed && has_other_groups() && !self.may_see_group(&stream, group)
+            {
+                Error::new(Code::GroupAuthorizationFailed, error.message)
+            } else {
+                error
+            }
+        })?;
         if create {
             self.kafka.group_index.add(stream.id, group);
         }
@@ -181,12 +190,17 @@ impl<'a> Request<'a> {
             .with_error_code(code(&topics))
             .with_topics(topics.unwrap_or_default());
         // Clients retry only after an error of the whole group, and some treat a failed partition as having no offset.
-        let retried = [Code::CoordinatorLoadInProgress.code(), Code::InvalidGroupId.code()];
+        let of_group = [
+            Code::CoordinatorLoadInProgress,
+            Code::InvalidGroupId,
+            Code::GroupAuthorizationFailed,
+        ];
+        let of_group = of_group.map(|error| error.code());
         if let Some(failed) = group
             .topics
             .iter()
             .flat_map(|topic| &topic.partitions)
-            .find(|found| retried.contains(&found.error_code))
+            .find(|found| of_group.contains(&found.error_code))
         {
             group.error_code = failed.error_code;
         }

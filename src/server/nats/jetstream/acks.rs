@@ -303,7 +303,10 @@ impl Acks {
             };
             let (context, namespace) = (&caller.client.access.context, &caller.client.access.namespace);
             let Address { stream, consumer, .. } = &address;
-            if !self.tasks.contains_key(&prefix) && context.require(context.consumer_lookup(namespace, stream)).is_err()
+            if !self.tasks.contains_key(&prefix)
+                && context
+                    .require(context.consumer_lookup(namespace, stream, consumer))
+                    .is_err()
             {
                 caller
                     .client

@@ -23,6 +23,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 struct Query {
     namespace: String,
     stream: String,
+    /// Empty in the query of an older node, in whose cluster no grant can name a consumer.
+    #[serde(default)]
+    consumer: String,
     deliver_subject: String,
     deliver_group: String,
     /// The subjects of the stored messages.
@@ -38,7 +41,7 @@ impl Nats {
             query
                 .subjects
                 .iter()
-                .all(|subject| subscriber.may_consume(&query.deliver_subject, &query.stream, subject))
+                .all(|subject| subscriber.may_consume(&query.deliver_subject, &query.stream, &query.consumer, subject))
         })
     }
 
@@ -47,6 +50,7 @@ impl Nats {
         let query = Query {
             namespace: key.namespace.clone(),
             stream: key.stream.clone(),
+            consumer: key.name.clone(),
             deliver_subject: config.deliver_subject.clone(),
             deliver_group: config.deliver_group.clone(),
             subjects,

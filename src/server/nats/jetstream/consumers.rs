@@ -21,7 +21,7 @@ use super::json::{
 use super::stream_config::StreamConfig;
 use crate::Nats;
 use crate::base::reason;
-use crate::service::{LinkOperation, ServiceError, StreamView, is_inbox, require_one_shard};
+use crate::service::{ConsumerTarget, LinkOperation, ServiceError, StreamView, is_inbox, require_one_shard};
 use crate::wire::consumer_spec;
 use crate::wire::v1::{self, RetentionPolicy, start_position::At};
 
@@ -193,11 +193,12 @@ impl Account<'_> {
             return Err(ApiError::new(400, 10148, "consumer already exists"));
         }
         // A reader needs no right to see stored consumers.
-        let existing = if is_ordered
-            && !self
-                .context()
-                .may_see_consumer(&self.access.namespace, stream, &config.filters())
-        {
+        let filters = config.filters();
+        let target = ConsumerTarget {
+            name: &config.name,
+            filters: &filters,
+        };
+        let existing = if is_ordered && !self.context().may_see_consumer(&self.access.namespace, stream, target) {
             None
         } else {
             let access = &self.access.uncounted();

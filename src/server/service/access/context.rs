@@ -496,7 +496,7 @@ impl RequestContext {
     pub(super) fn has(&self, rights: &Rights, permission: Permission<'_>) -> bool {
         if matches!(self.0.identity, Identity::Link) {
             let is_audit_log = matches!(permission.stream_name(), Some((SYSTEM_NAMESPACE, _)));
-            return permission != Permission::Admin && !is_audit_log;
+            return permission != Permission::Admin && permission != Permission::BACKUP && !is_audit_log;
         }
         match &rights.user {
             Some(user) => satisfies(&rights.access, user, permission),

@@ -1,6 +1,6 @@
 //! Counts the requests that were denied, or that a closed cluster would deny.
 //!
-//! A node has one row for each user, action and stream. A row keeps a few subjects, and then widens them to their common
+//! A node has one row for each user, action, stream and consumer. A row keeps a few subjects, and then widens them to their common
 //! prefix. The audit log drains the counts periodically. A session that was opened before the cluster was watched is
 //! counted when the mode changes. Requests with invalid names get no row, because a request for the stream `*` would
 //! suggest a grant on every stream. Core NATS subjects do need a grant on `*`, so they have their own `Permission::Core`.
@@ -20,11 +20,13 @@ use crate::base::metric_names::ACCESS_DENIALS_TOTAL;
 use crate::control::view::{AccessView, View};
 use crate::machine::meta::Route;
 use crate::model::subject::Filter;
-use crate::wire::access::action_name;
+use crate::wire::access::{Consumers, action_name};
 use crate::wire::v1;
 
 /// Maximum number of rows. A row counts the denials of one action on one stream for one user.
 const ROWS_MAX: usize = 1_000;
+/// Once the table has this many rows, new ones do not name their consumer, because random names would fill it.
+const CONSUMER_ROWS_MAX: usize = ROWS_MAX / 2;
 /// Maximum number of subjects in a row. Beyond that, they are replaced by one filter that covers them all.
 const SUBJECTS_MAX: usize = 8;
 /// When the table is full, rows without a denial in this period are removed.
@@ -102,10 +104,12 @@ pub struct Denials {
 }
 
 fn denial(access: &AccessView, (user, scope): &(String, Scope), filters: &[String], row: &Row) -> v1::Denial {
-    let grant = explain::narrowest_grant(scope.permission(Subjects::Filters(filters)));
+    let account = access.account(user, Route::FromHome);
+    let permission = scope.permission(Subjects::Filters(filters));
+    let grant = explain::narrowest_grant(explain::suggested(access, account.as_ref(), permission));
     v1::Denial {
         user: user.clone(),
-        command: explain::command(user, access.account(user, Route::FromHome).is_some(), grant.as_ref()),
+        command: explain::command(user, account.is_some(), grant.as_ref()),
         grant,
         count: row.count,
         last_us: row.last_us,
@@ -126,13 +130,21 @@ impl Denials {
         let action = permission.action().map_or("admin", action_name);
         let enforced = if is_enforced { "true" } else { "false" };
         metrics::counter!(ACCESS_DENIALS_TOTAL, "action" => action, "enforced" => enforced).increment(1);
+        let unnamed = match permission.consumers() {
+            Consumers::One(_) => permission.for_any_consumer(),
+            Consumers::All | Consumers::Any => permission,
+        };
         // No grant can make such a request succeed.
-        if !explain::is_well_formed(permission) {
+        if !explain::is_well_formed(unnamed) {
             return;
         }
         let (scope, subjects) = permission.split();
-        let key = (user.to_owned(), scope);
+        let mut key = (user.to_owned(), scope);
+        let has_valid_consumer = explain::is_well_formed(permission);
         let mut table = self.table.lock();
+        if !has_valid_consumer || (table.rows.len() >= CONSUMER_ROWS_MAX && !table.rows.contains_key(&key)) {
+            key.1 = unnamed.split().0;
+        }
         if table.rows.len() >= ROWS_MAX && !table.rows.contains_key(&key) {
             table.unlisted += 1;
             table.recent_unlisted[usize::from(is_enforced)] += 1;
@@ -188,15 +200,28 @@ impl Denials {
                 listed.push((key, missing, row));
             }
         }
-        // Omit a request that one of several actions allows, if the user is missing one of them anyway. Otherwise the
-        // report would suggest `observe` for every publisher that looks up its stream.
-        let keys: HashSet<_> = listed.iter().map(|(key, ..)| *key).collect();
-        let is_implied = |(user, scope): &(String, Scope)| {
-            let Scope::AnyAction(actions, stream) = scope else {
-                return false;
-            };
-            let key = |action: &v1::Action| (user.clone(), Scope::Stream(*action, stream.clone()));
-            actions.iter().any(|action| keys.contains(&key(action)))
+        // The actions that are missing on each stream, and those for which a row names a consumer.
+        let (mut needed, mut named) = (HashSet::new(), HashSet::new());
+        for ((user, scope), ..) in &listed {
+            if let Scope::Stream(action, stream, consumers) = scope {
+                needed.insert((user.clone(), *action, stream.clone()));
+                if matches!(consumers, Consumers::One(_)) {
+                    named.insert((user.clone(), *action, stream.clone()));
+                }
+            }
+        }
+        let is_implied = |(user, scope): &(String, Scope)| match scope {
+            // Otherwise the report would suggest `observe` for every publisher that looks up its stream.
+            Scope::AnyAction(actions, stream, _) => actions
+                .iter()
+                .any(|action| needed.contains(&(user.clone(), *action, stream.clone()))),
+            // Otherwise it would suggest the whole stream for a Kafka fetch, beside the grant for the client's group.
+            Scope::Stream(action, stream, Consumers::Any) => {
+                let account = access.account(user, Route::FromHome);
+                account.is_some_and(|account| account.names_consumers(&access))
+                    && named.contains(&(user.clone(), *action, stream.clone()))
+            }
+            Scope::Connect | Scope::Admin | Scope::Cluster(_) | Scope::Core(..) | Scope::Stream(..) => false,
         };
         let listed = listed.iter().filter(|(key, ..)| !is_implied(key));
         DenialCounts {
@@ -260,6 +285,22 @@ mod tests {
         assert_eq!(report.len(), 1, "{report:?}");
         assert_eq!(report[0].count, 100);
         assert_eq!(report[0].grant.as_ref().expect("a grant").subjects, ["orders.eu.>"]);
+    }
+
+    #[test]
+    fn consumers_with_random_names_do_not_fill_the_table() {
+        let denials = denials();
+        let consume = Permission::stream(Action::Consume, "", "orders");
+        denials.record("billing", consume.for_consumer("not in a grant"), false);
+        for n in 0..ROWS_MAX {
+            denials.record("billing", consume.for_consumer(&format!("c{n}")), false);
+        }
+        let report = denials.snapshot();
+        assert_eq!((report.denials.len(), report.unlisted), (CONSUMER_ROWS_MAX, 0));
+        let count: u64 = report.denials.iter().map(|row| row.count).sum();
+        assert_eq!(count, ROWS_MAX as u64 + 1);
+        let command = "mainstem user create billing && mainstem grant billing consume orders";
+        assert!(report.denials.iter().all(|row| row.command == command));
     }
 
     #[test]

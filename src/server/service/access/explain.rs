@@ -6,16 +6,16 @@ use mainstem_protocol::kv::BucketName;
 
 use super::context::Identity;
 use super::failures::CredentialError;
-use super::rights::{Rights, granted_filters, intersection};
+use super::rights::{Rights, intersection};
 use super::{Gate, Permission, RequestContext, Subjects};
 use crate::ServiceError;
 use crate::base::abbreviate_list;
 use crate::base::reason::{self, Reason};
 use crate::control::view::StreamView;
-use crate::machine::meta::{Account, LinkScope};
+use crate::machine::meta::{AccessView, Account, LinkScope, Resource};
 use crate::model::access::{NamePattern, ROLE_ADMIN, ROLE_OBSERVER, ROLE_OPERATOR, contains_key, split_user_name};
 use crate::model::subject::Filter;
-use crate::wire::access::{action_name, grant_command, role_command};
+use crate::wire::access::{Consumers, action_name, grant_command, role_command};
 use crate::wire::spec::DEFAULT_NAMESPACE;
 use crate::wire::v1::{self, Action};
 
@@ -30,8 +30,24 @@ pub(super) fn is_well_formed(permission: Permission<'_>) -> bool {
         is_exact(NamePattern::parse_namespace(namespace))
             && (matches!(permission, Permission::Core { .. }) || is_exact(NamePattern::parse(stream)))
     });
+    let has_valid_consumer = match permission.consumers() {
+        Consumers::One(name) => is_exact(NamePattern::parse_consumer(name)),
+        Consumers::All | Consumers::Any => true,
+    };
     let mut filters = permission.subjects().filters();
-    has_valid_name && filters.all(|filter| Filter::parse(filter).is_ok() && !contains_key(filter))
+    has_valid_name && has_valid_consumer && filters.all(|filter| Filter::parse(filter).is_ok() && !contains_key(filter))
+}
+
+/// Returns the permission for which a denial suggests a grant.
+///
+/// It names a consumer only if the user already has a grant that does, so that following the suggestion never widens such
+/// a grant. Other users need the whole stream, because their consumers may have random names.
+pub(super) fn suggested<'a>(access: &AccessView, user: Option<&Account>, permission: Permission<'a>) -> Permission<'a> {
+    if user.is_some_and(|user| user.names_consumers(access)) {
+        permission
+    } else {
+        permission.with_consumers(Consumers::All)
+    }
 }
 
 /// Returns the narrowest grant that satisfies a permission, or `None` if it needs the role `admin`.
@@ -44,7 +60,10 @@ pub(super) fn narrowest_grant(permission: Permission<'_>) -> Option<v1::Grant> {
     Some(v1::Grant {
         actions: vec![permission.action()?.into()],
         namespace: namespace.to_owned(),
-        stream: stream.to_owned(),
+        stream: match permission.consumers() {
+            Consumers::One(name) => format!("{stream}/{name}"),
+            Consumers::All | Consumers::Any => stream.to_owned(),
+        },
         subjects,
     })
 }
@@ -111,9 +130,10 @@ pub(super) fn denial(
     if matches!(context.identity(), Identity::Link) {
         return error("a link does not allow managing access or using the system namespace".to_owned());
     }
+    let permission = suggested(&rights.access, rights.user.as_ref(), permission);
     if !is_well_formed(permission) {
         return error(format!(
-            "user {user:?} has no grant for this request, whose namespace, stream name or subject is invalid"
+            "user {user:?} has no grant for this request, whose namespace, stream, consumer or subject is not valid in a grant"
         ));
     }
     let mut message = format!("user {user:?} may not {}", describe(permission));
@@ -202,13 +222,14 @@ pub(super) fn describe(permission: Permission<'_>) -> String {
     let Some(action) = permission.action() else {
         return "manage users, roles and access, or list clients".to_owned();
     };
-    let Some((namespace, stream)) = permission.stream_name() else {
-        return format!("{} the cluster", action_name(action));
-    };
     let verb = match action {
         Action::Publish => "publish to",
         Action::Consume => "consume from",
+        Action::Backup => "back up",
         Action::Unspecified | Action::Read | Action::Observe | Action::Manage | Action::Operate => action_name(action),
+    };
+    let Some((namespace, stream)) = permission.stream_name() else {
+        return format!("{verb} the cluster");
     };
     let filters: Vec<_> = permission.subjects().filters().collect();
     if matches!(permission, Permission::Core { .. }) {
@@ -226,17 +247,27 @@ pub(super) fn describe(permission: Permission<'_>) -> String {
             abbreviate_list(filters.iter().map(|f| format!("{f:?}")), SUBJECTS_LISTED_MAX)
         )
     };
+    let consumer = match permission.consumers() {
+        Consumers::One(name) => format!("consumer {name:?} of "),
+        Consumers::All | Consumers::Any => String::new(),
+    };
     if namespace == DEFAULT_NAMESPACE {
-        format!("{verb} {subjects}stream {stream:?}")
+        format!("{verb} {subjects}{consumer}stream {stream:?}")
     } else {
-        format!("{verb} {subjects}stream {stream:?} in namespace {namespace:?}")
+        format!("{verb} {subjects}{consumer}stream {stream:?} in namespace {namespace:?}")
     }
 }
 
 /// If the user has the action on other subjects of the stream, names those subjects.
 fn partial_grants(gate: &Gate, rights: &Rights, permission: Permission<'_>) -> Option<String> {
     let (action, user, (namespace, name)) = (permission.action()?, rights.user.as_ref()?, permission.stream_name()?);
-    let granted: Vec<_> = granted_filters(&rights.access, user, action, (namespace, name)).collect();
+    let grants = user.grants_for(
+        &rights.access,
+        action,
+        Resource::Stream(namespace, name),
+        permission.consumers(),
+    );
+    let granted: Vec<_> = grants.flat_map(|grant| &grant.subjects).collect();
     if granted.is_empty() {
         return None;
     }

@@ -6,7 +6,7 @@ use super::rights::satisfies;
 use super::{Permission, Subjects, explain};
 use crate::machine::meta::{AccessView, LinkScope, Route};
 use crate::model::access::{ANONYMOUS, split_user_name};
-use crate::wire::access::{Grant, token_match};
+use crate::wire::access::{Consumers, Grant, token_match};
 use crate::wire::v1::credential::Kind;
 use crate::wire::v1::{self, AccessMode, Action};
 
@@ -123,9 +123,13 @@ impl Failover<'_> {
         for stored in &user.grants {
             let Ok(grant) = Grant::parse(stored) else { continue };
             let streams: &BTreeSet<(&str, &str)> = &self.streams;
-            let from_prefix = streams.range((stored.stream.trim_end_matches('*'), "")..);
-            for &(stream, namespace) in from_prefix.take_while(|(stream, _)| grant.stream.matches(stream)) {
-                let on = |action| Permission::on(action, namespace, stream, Subjects::Filters(&stored.subjects));
+            let (pattern, consumers) = (&grant.stream.streams, grant.stream.consumers.as_ref());
+            // A pattern covers another one if it matches the other's text.
+            let consumers = consumers.map_or(Consumers::All, |consumers| Consumers::One(consumers.as_str()));
+            let from_prefix = streams.range((pattern.as_str().trim_end_matches('*'), "")..);
+            for &(stream, namespace) in from_prefix.take_while(|(stream, _)| pattern.matches(stream)) {
+                let subjects = Subjects::Filters(&stored.subjects);
+                let on = |action| Permission::on(action, namespace, stream, subjects).with_consumers(consumers);
                 if grant.namespace.matches(namespace)
                     && let Some(found) = grant.actions.iter().filter(is_needed).map(on).find_map(&check)
                 {

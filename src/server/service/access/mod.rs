@@ -13,6 +13,7 @@
 //! name a hidden stream. Some things are not hidden or isolated:
 //!
 //! - A user who may create streams can learn that a subject is taken, and `manage` on `>` can claim free subjects.
+//! - A user whose grants name consumers, or only some subjects, can learn that another consumer exists.
 //! - A publisher can fence a producer whose ID it knows. Scoping producer and message IDs by user would break
 //!   deduplication for a program that gets a key while it runs.
 //! - The ack of a counter increment contains the new total, so `publish` on a counter reveals its value.
@@ -51,6 +52,7 @@ pub(super) use self::lockout::Failover;
 pub use self::permission::{Permission, Subjects};
 pub(super) use self::quota::{Rate, UserSession};
 pub use self::session_token::SESSION_LIFETIME;
+pub use self::streams::ConsumerTarget;
 pub(super) use self::token::discover;
 
 /// The state of access control that all requests of a node share.

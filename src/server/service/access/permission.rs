@@ -2,6 +2,7 @@
 
 use crate::broker::namespace_or_default;
 use crate::machine::meta::Resource;
+use crate::wire::access::Consumers;
 use crate::wire::v1::Action;
 
 /// Any of these actions makes a stream visible.
@@ -14,6 +15,9 @@ const STREAM_ACTIONS: &[Action] = &[
 ];
 
 /// A requirement that a closed cluster places on the caller of an operation.
+///
+/// A permission on a stream applies to the stream as a whole, so a grant that names consumers does not satisfy it. A
+/// handler accepts such grants with [`for_consumer`](Self::for_consumer).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Permission<'a> {
     /// Any valid credential, or none if the user `anonymous` exists.
@@ -27,6 +31,7 @@ pub enum Permission<'a> {
         action: Action,
         namespace: &'a str,
         stream: &'a str,
+        consumers: Consumers<&'a str>,
         subjects: Subjects<'a>,
     },
     /// The action on core NATS subjects. They belong to no stream, so the grant must have the stream pattern `*`.
@@ -40,6 +45,7 @@ pub enum Permission<'a> {
         actions: &'static [Action],
         namespace: &'a str,
         stream: &'a str,
+        consumers: Consumers<&'a str>,
     },
 }
 
@@ -75,6 +81,8 @@ impl<'a> Permission<'a> {
     pub const OBSERVE_CLUSTER: Self = Self::Cluster(Action::Observe);
     /// Changing nodes, replicas, links and settings.
     pub const OPERATE: Self = Self::Cluster(Action::Operate);
+    /// Exporting the users, and recording the runs of backups.
+    pub const BACKUP: Self = Self::Cluster(Action::Backup);
 
     /// Requires the action on the given subjects. An empty namespace means the default one.
     pub fn on(action: Action, namespace: &'a str, stream: &'a str, subjects: Subjects<'a>) -> Self {
@@ -82,6 +90,7 @@ impl<'a> Permission<'a> {
             action,
             namespace: namespace_or_default(namespace),
             stream,
+            consumers: Consumers::All,
             subjects,
         }
     }
@@ -106,12 +115,37 @@ impl<'a> Permission<'a> {
             actions,
             namespace: namespace_or_default(namespace),
             stream,
+            consumers: Consumers::All,
         }
     }
 
     /// Requires any grant on the stream, which allows seeing the stream and its settings.
     pub fn visible(namespace: &'a str, stream: &'a str) -> Self {
-        Self::any_of(STREAM_ACTIONS, namespace, stream)
+        Self::any_of(STREAM_ACTIONS, namespace, stream).for_any_consumer()
+    }
+
+    /// Limits the permission to one consumer or Kafka group of its stream.
+    pub fn for_consumer(self, name: &'a str) -> Self {
+        self.with_consumers(Consumers::One(name))
+    }
+
+    /// Limits the permission to at least one consumer of its stream, no matter which.
+    pub fn for_any_consumer(self) -> Self {
+        self.with_consumers(Consumers::Any)
+    }
+
+    pub(super) fn with_consumers(mut self, other: Consumers<&'a str>) -> Self {
+        if let Self::Stream { consumers, .. } | Self::AnyAction { consumers, .. } = &mut self {
+            *consumers = other;
+        }
+        self
+    }
+
+    pub(super) fn consumers(self) -> Consumers<&'a str> {
+        match self {
+            Self::Stream { consumers, .. } | Self::AnyAction { consumers, .. } => consumers,
+            Self::Connect | Self::Admin | Self::Cluster(_) | Self::Core { .. } => Consumers::All,
+        }
     }
 
     /// Splits the permission into its scope and its subjects.
@@ -130,13 +164,21 @@ impl<'a> Permission<'a> {
                 action,
                 namespace,
                 stream,
+                consumers,
                 subjects,
-            } => (Scope::Stream(action, name(namespace, stream)), subjects),
+            } => (
+                Scope::Stream(action, name(namespace, stream), consumers.into_owned()),
+                subjects,
+            ),
             Self::AnyAction {
                 actions,
                 namespace,
                 stream,
-            } => (Scope::AnyAction(actions, name(namespace, stream)), Subjects::Any),
+                consumers,
+            } => (
+                Scope::AnyAction(actions, name(namespace, stream), consumers.into_owned()),
+                Subjects::Any,
+            ),
         }
     }
 
@@ -192,9 +234,9 @@ pub(super) enum Scope {
     Connect,
     Admin,
     Cluster(Action),
-    Stream(Action, (String, String)),
+    Stream(Action, (String, String), Consumers<String>),
     Core(Action, String),
-    AnyAction(&'static [Action], (String, String)),
+    AnyAction(&'static [Action], (String, String), Consumers<String>),
 }
 
 impl Scope {
@@ -208,8 +250,12 @@ impl Scope {
                 namespace,
                 subjects,
             },
-            Scope::Stream(action, (namespace, stream)) => Permission::on(*action, namespace, stream, subjects),
-            Scope::AnyAction(actions, (namespace, stream)) => Permission::any_of(actions, namespace, stream),
+            Scope::Stream(action, (namespace, stream), consumers) => {
+                Permission::on(*action, namespace, stream, subjects).with_consumers(consumers.as_deref())
+            }
+            Scope::AnyAction(actions, (namespace, stream), consumers) => {
+                Permission::any_of(actions, namespace, stream).with_consumers(consumers.as_deref())
+            }
         }
     }
 }

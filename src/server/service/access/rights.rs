@@ -55,7 +55,10 @@ pub(super) fn satisfies(access: &AccessView, user: &Account, permission: Permiss
         return true;
     }
     let covers = |action, resource| {
-        let granted = || user.grants(access, action, resource).flat_map(|grant| &grant.subjects);
+        let granted = || {
+            user.grants_for(access, action, resource, permission.consumers())
+                .flat_map(|grant| &grant.subjects)
+        };
         let is_covered = |text: &str| {
             granted().any(Filter::is_all)
                 || Filter::parse(text).is_ok_and(|filter| granted().any(|granted| granted.covers(&filter)))

@@ -18,6 +18,9 @@
 //! | Edit, reset or delete a consumer, or drop dead letters | The consumer's filters, or all subjects of the stream |
 //! | Add a local source | The source's filter, with `read` on the source stream |
 //!
+//! A grant that names consumers counts only where a check names one of them. A handler that has not looked up its consumer
+//! yet requires [`RequestContext::before_lookup`], because only the stored consumer has the ID of its Kafka group.
+//!
 //! A cursor contains only positions, so it grants nothing. A session is bound to the consumer's ID instead of its name. An
 //! edit of the filters ends the session, so the grants are checked again. Mirrors and remote sources read with the
 //! authority of the link, so creating them also needs `operate`.
@@ -28,36 +31,91 @@ use crate::ServiceError;
 use crate::base::reason;
 use crate::control::view::StreamView;
 use crate::model::subject::{Filter, validate_subject};
-use crate::wire::v1::{AccessMode, Action, RemoteRight};
+use crate::wire::access::{Consumers, name_in_grants};
+use crate::wire::v1::{self, AccessMode, Action, RemoteRight};
+
+/// The properties of a consumer that a grant must cover.
+#[derive(Debug, Clone, Copy)]
+pub struct ConsumerTarget<'a> {
+    /// See [`name_in_grants`].
+    pub name: &'a str,
+    pub filters: &'a [String],
+}
+
+impl<'a> ConsumerTarget<'a> {
+    pub fn of(spec: &'a v1::ConsumerSpec) -> Self {
+        Self {
+            name: name_in_grants(&spec.name, &spec.kafka_group),
+            filters: &spec.filters,
+        }
+    }
+
+    /// A Kafka group reads all subjects.
+    pub fn kafka_group(id: &'a str) -> Self {
+        Self { name: id, filters: &[] }
+    }
+
+    /// Returns the permission to receive and acknowledge the consumer's messages.
+    pub(crate) fn consume_permission(self, namespace: &'a str, stream: &'a str) -> Permission<'a> {
+        Permission::on(Action::Consume, namespace, stream, Subjects::Filters(self.filters)).for_consumer(self.name)
+    }
+}
 
 impl RequestContext {
+    /// Returns the form of `permission` to require before the consumer `name` is looked up. A grant for any consumer
+    /// satisfies it, so the handler must then check the consumer that it has found.
+    pub(crate) fn before_lookup<'a>(&self, permission: Permission<'a>, name: &'a str) -> Permission<'a> {
+        self.either(permission.for_any_consumer(), permission.for_consumer(name))
+    }
+
     /// Returns the permission to require before a consumer is looked up. The handler must then require `consume` on
-    /// the consumer's filters. A watched cluster counts only that second check, so that it reports the narrower grant.
-    pub fn consumer_lookup<'a>(&self, namespace: &'a str, stream: &'a str) -> Permission<'a> {
-        if self.mode() == AccessMode::Watched {
-            Permission::Connect
+    /// the consumer and its filters. A watched cluster counts only that second check, so that it reports the narrower grant.
+    pub fn consumer_lookup<'a>(&self, namespace: &'a str, stream: &'a str, name: &'a str) -> Permission<'a> {
+        if self.mode() == AccessMode::Closed {
+            self.before_lookup(Permission::stream(Action::Consume, namespace, stream), name)
         } else {
-            Permission::stream(Action::Consume, namespace, stream)
+            Permission::Connect
         }
+    }
+
+    /// Returns `preferred` if the caller has it, and else `other`, which a denial then suggests.
+    pub(crate) fn either<'a>(&self, preferred: Permission<'a>, other: Permission<'a>) -> Permission<'a> {
+        if self.is_granted(preferred) { preferred } else { other }
     }
 
     /// Like [`require`](Self::require), for a request that has already required the same action on the stream as a
     /// whole. A watched cluster then does not count the request twice.
     pub(crate) fn require_subjects(&self, permission: Permission<'_>) -> Result<(), ServiceError> {
-        let is_counted =
-            self.mode() == AccessMode::Watched && !self.is_granted(permission.with_subjects(Subjects::Any));
+        let earlier = match permission.consumers() {
+            Consumers::All => permission,
+            Consumers::Any | Consumers::One(_) => permission.for_any_consumer(),
+        };
+        let is_counted = self.mode() == AccessMode::Watched && !self.is_granted(earlier.with_subjects(Subjects::Any));
         if is_counted { Ok(()) } else { self.require(permission) }
     }
 
     /// Requires `manage` on all subjects that a stream accepts, or else on each of `filters`, if there are any.
     pub(crate) fn require_manage(&self, stream: &StreamView, filters: &[String]) -> Result<(), ServiceError> {
-        let spec = &stream.spec;
-        let whole = Permission::on(
-            Action::Manage,
-            &spec.namespace,
-            &spec.name,
-            Subjects::Filters(&spec.subjects),
-        );
+        self.require_manage_of(stream, Consumers::All, filters)
+    }
+
+    /// Like [`require_manage`](Self::require_manage), for one consumer and its filters.
+    pub(crate) fn require_manage_consumer(
+        &self,
+        stream: &StreamView,
+        consumer: ConsumerTarget<'_>,
+    ) -> Result<(), ServiceError> {
+        self.require_manage_of(stream, Consumers::One(consumer.name), consumer.filters)
+    }
+
+    fn require_manage_of(
+        &self,
+        stream: &StreamView,
+        consumers: Consumers<&str>,
+        filters: &[String],
+    ) -> Result<(), ServiceError> {
+        let (spec, subjects) = (&stream.spec, Subjects::Filters(&stream.spec.subjects));
+        let whole = Permission::on(Action::Manage, &spec.namespace, &spec.name, subjects).with_consumers(consumers);
         if filters.is_empty() || self.is_granted(whole) {
             self.require_subjects(whole)
         } else {
@@ -123,57 +181,88 @@ impl RequestContext {
         ))
     }
 
-    /// Requires `consume` or `manage` for a consumer with these filters.
+    /// Requires `consume` or `manage` for a consumer.
     pub(crate) fn require_consume_or_manage(
         &self,
         stream: &StreamView,
-        filters: &[String],
+        consumer: ConsumerTarget<'_>,
     ) -> Result<(), ServiceError> {
         let (namespace, name) = (&stream.spec.namespace, &stream.spec.name);
-        let consume = Permission::on(Action::Consume, namespace, name, Subjects::Filters(filters));
-        if !self.is_granted(consume) && self.is_granted(Permission::stream(Action::Manage, namespace, name)) {
-            self.require_manage(stream, filters)
+        let consume = consumer.consume_permission(namespace, name);
+        let manage = Permission::stream(Action::Manage, namespace, name);
+        // Without any `consume`, the first check has passed through `manage`, so that is the action to report.
+        let is_manager = self.is_granted(manage.for_consumer(consumer.name))
+            || (self.is_granted(manage.for_any_consumer())
+                && !self.is_granted(consume.for_any_consumer().with_subjects(Subjects::Any)));
+        if !self.is_granted(consume) && is_manager {
+            self.require_manage_consumer(stream, consumer)
         } else {
             self.require_subjects(consume)
         }
     }
 
-    /// Returns the permission with which the caller is most likely to see a consumer that has these filters.
-    fn consumer_permission<'a>(&self, namespace: &'a str, stream: &'a str, filters: &'a [String]) -> Permission<'a> {
-        let all_consumers = Permission::any_of(&[Action::Observe, Action::Manage], namespace, stream);
-        if self.is_granted(all_consumers) {
-            all_consumers
+    /// Returns the permission with which the caller is most likely to see a consumer.
+    fn consumer_permission<'a>(
+        &self,
+        namespace: &'a str,
+        stream: &'a str,
+        consumer: ConsumerTarget<'a>,
+    ) -> Permission<'a> {
+        let any_subject = Permission::any_of(&[Action::Observe, Action::Manage], namespace, stream);
+        let consume = consumer.consume_permission(namespace, stream);
+        // An observer of other consumers does not need their messages, so its denial must not suggest `consume`.
+        let is_observer = self.is_granted(any_subject.for_any_consumer()) && !self.is_granted(consume);
+        if is_observer {
+            any_subject.for_consumer(consumer.name)
         } else {
-            Permission::on(Action::Consume, namespace, stream, Subjects::Filters(filters))
+            consume
         }
     }
 
-    /// Returns `true` if the caller may see the settings and the state of a consumer with these filters.
-    pub fn may_see_consumer(&self, namespace: &str, stream: &str, filters: &[String]) -> bool {
-        self.allows(self.consumer_permission(namespace, stream, filters))
+    /// Returns `true` if the caller may see the settings and the state of a consumer.
+    pub fn may_see_consumer(&self, namespace: &str, stream: &str, consumer: ConsumerTarget<'_>) -> bool {
+        self.allows(self.consumer_permission(namespace, stream, consumer))
     }
 
-    /// Requires that the caller [may see](Self::may_see_consumer) a consumer with these filters.
+    /// Requires that the caller [may see](Self::may_see_consumer) a consumer.
     pub(crate) fn require_consumer(
         &self,
         namespace: &str,
         stream: &str,
-        filters: &[String],
+        consumer: ConsumerTarget<'_>,
     ) -> Result<(), ServiceError> {
-        self.require_subjects(self.consumer_permission(namespace, stream, filters))
+        self.require_subjects(self.consumer_permission(namespace, stream, consumer))
     }
 
-    /// Requires `consume` or `read` for a message that a consumer sends to a NATS subscription.
-    pub fn require_delivery(&self, namespace: &str, stream: &str, subject: &str) -> Result<(), ServiceError> {
+    /// Returns `true` if the caller may see at least one possible Kafka group of a stream.
+    pub fn may_see_groups(&self, namespace: &str, stream: &str) -> bool {
+        let any_subject = Permission::any_of(&[Action::Observe, Action::Manage], namespace, stream);
+        let consume = Permission::on(Action::Consume, namespace, stream, Subjects::All);
+        self.allows(any_subject.for_any_consumer()) || self.allows(consume.for_any_consumer())
+    }
+
+    /// Requires `consume` or `read` for a message that is sent to a NATS subscription. `consumer` is empty unless a
+    /// consumer sends it.
+    pub fn require_delivery(
+        &self,
+        namespace: &str,
+        stream: &str,
+        consumer: &str,
+        subject: &str,
+    ) -> Result<(), ServiceError> {
         let on = |action| Permission::on(action, namespace, stream, Subjects::One(subject));
-        if self.is_granted(on(Action::Consume)) || self.is_granted(on(Action::Read)) {
+        let consume = match consumer {
+            "" => on(Action::Consume),
+            name => on(Action::Consume).for_consumer(name),
+        };
+        if self.is_granted(consume) || self.is_granted(on(Action::Read)) {
             return Ok(());
         }
         // A watch has already been counted as a read, and needs no second grant.
         let is_read = self
             .gate()
             .is_some_and(|gate| gate.denials.lists(self.user(), on(Action::Read)));
-        self.require(on(if is_read { Action::Read } else { Action::Consume }))
+        self.require(if is_read { on(Action::Read) } else { consume })
     }
 
     /// Returns `true` if no stream of the namespace is hidden from the caller.

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use crate::admission::Admission;
 use crate::control::Control;
 use crate::wire::{internal as pb, v1};
-use crate::{Permission, RequestContext, ServiceError};
+use crate::{AuditLog, Permission, RequestContext, ServiceError};
 
 /// Handles requests about quarantined shards. They require an administrator, because grants apply to stream names and a
 /// quarantined shard may have no stream.
 pub struct QuarantineHandler {
     pub(crate) control: Arc<Control>,
     pub(crate) admission: Arc<Admission>,
+    pub(crate) audit: Arc<AuditLog>,
 }
 
 impl QuarantineHandler {
@@ -30,8 +31,12 @@ impl QuarantineHandler {
         request: v1::ReadQuarantinedRequest,
     ) -> Result<v1::ReadQuarantinedResponse, ServiceError> {
         self.admission.ensure_member(context, Permission::Admin)?;
+        let target = request.shard_id.to_string();
         let page = self.control.read_quarantined(request).await;
-        page.map_err(|error| ServiceError::new(error.reason(), error.to_string()))
+        let page = page.map_err(|error| ServiceError::new(error.reason(), error.to_string()))?;
+        // A count needs no quorum, which a recovery may not have.
+        self.audit.count(context, "quarantine.read", &target);
+        Ok(page)
     }
 
     pub async fn drop_quarantined(

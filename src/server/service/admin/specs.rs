@@ -27,12 +27,9 @@ impl StreamHandler {
             with_details(rejection, Some(details.into()))
         };
         let level = self.broker.view().feature_level();
-        let manage = |namespace: &str, stream: &str| {
-            self.admission
-                .ensure_accepting(context, Permission::stream(v1::Action::Manage, namespace, stream))
-        };
         if let Some(wanted) = &mut specs.stream {
-            manage(&wanted.namespace, &wanted.name)?;
+            let manage = Permission::stream(v1::Action::Manage, &wanted.namespace, &wanted.name);
+            self.admission.ensure_accepting(context, manage)?;
             let current = self.broker.stream(&wanted.namespace, &wanted.name);
             if let Ok(current) = &current
                 && wanted.hashed_shards > 0
@@ -49,7 +46,9 @@ impl StreamHandler {
             }
         }
         if let Some(wanted) = &mut specs.consumer {
-            manage(&wanted.namespace, &wanted.stream)?;
+            let manage = Permission::stream(v1::Action::Manage, &wanted.namespace, &wanted.stream);
+            self.admission
+                .ensure_accepting(context, context.before_lookup(manage, &wanted.name))?;
             let checked = spec::check_active(CONSUMER, wanted, level).and_then(|()| consumer_spec::normalise(wanted));
             *wanted = checked.map_err(|error| invalid(reason::BAD_CONSUMER, error))?;
         }

@@ -6,8 +6,9 @@ use super::access::VIEW_QUOTA_ACTIONS;
 use super::stream_access::is_visible;
 use crate::control::reports::ClusterState;
 use crate::control::view::StreamView;
+use crate::wire::access::name_in_grants;
 use crate::wire::v1;
-use crate::{Permission, RequestContext, Service};
+use crate::{ConsumerTarget, Permission, RequestContext, Service};
 
 impl Service {
     /// Describes a stream that the caller has looked up. Also returns when its first shard's leader was elected.
@@ -42,10 +43,13 @@ impl Service {
             let Some(state) = cluster.shard(place.group, place.shard.get()) else {
                 return Some(0);
             };
-            let visible = state
-                .consumers
-                .iter()
-                .filter(|consumer| context.may_see_consumer(&spec.namespace, &spec.name, &consumer.filters));
+            let visible = state.consumers.iter().filter(|consumer| {
+                let (name, filters) = (
+                    name_in_grants(&consumer.name, &consumer.kafka_group),
+                    &consumer.filters[..],
+                );
+                context.may_see_consumer(&spec.namespace, &spec.name, ConsumerTarget { name, filters })
+            });
             (!state.consumers_omitted).then(|| visible.count())
         };
         (bytes, streams.iter().map(count).collect())

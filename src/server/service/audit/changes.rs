@@ -48,14 +48,8 @@ fn message_id(event: &pb::AuditEvent) -> String {
 fn event_of(queued: &pb::AuditEvent) -> Event {
     let outcome = queued.details.get(OUTCOME).map_or("ok", String::as_str);
     let mut event = Event::new(Kind::Change, queued.time_us, &queued.action, outcome);
-    let actor = queued.actor.clone().unwrap_or_default();
     event.id = Some(queued.id);
-    event.node = actor.node;
-    event.user = actor.user;
-    event.credential = actor.credential_id;
-    event.token_subject = actor.token_subject;
-    event.email = actor.email;
-    event.address = actor.address;
+    event.set_actor(queued.actor.clone().unwrap_or_default());
     let parts = [queued.namespace.as_str(), queued.target.as_str()];
     let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
     event.target = parts.join("/");

@@ -10,9 +10,9 @@ use crate::wire::access::action_name;
 use crate::wire::v1;
 
 /// Minimum time between two writes of a node.
-const WRITE_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const WRITE_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval at which a node checks for new counts, once `WRITE_INTERVAL` has passed.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of denial events with one outcome in one write. One further event has the total of the rest.
 const DENIAL_EVENTS_MAX: usize = 50;
 /// The same limit for failed authentications.
@@ -62,7 +62,7 @@ fn failure_events(mut failures: Vec<AuthenticationFailure>, now_us: u64) -> Vec<
     events
 }
 
-fn remainder(mut event: Event, count: u64) -> Option<Event> {
+pub(super) fn remainder(mut event: Event, count: u64) -> Option<Event> {
     event.detail = REMAINDER.to_owned();
     event.count = Some(count);
     (count > 0).then_some(event)
@@ -95,6 +95,11 @@ impl AuditLog {
         if !self.control.view().access().is_audited() {
             return Vec::new();
         }
+        self.identify(events)
+    }
+
+    /// Gives each count this node's name and a message ID.
+    pub(super) fn identify(&self, events: Vec<Event>) -> Vec<(String, Event)> {
         let identify = |mut event: Event| {
             event.node.clone_from(&self.node_name);
             (format!("count-{}", uuid::Uuid::now_v7().simple()), event)

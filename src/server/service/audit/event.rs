@@ -4,6 +4,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Serialize;
 
+use crate::wire::internal as pb;
+
 /// The subjects of the events that come from the catalog's queue.
 pub(super) const CHANGE_SUBJECTS: &str = "audit.change.>";
 
@@ -11,6 +13,7 @@ pub(super) const CHANGE_SUBJECTS: &str = "audit.change.>";
 #[serde(rename_all = "lowercase")]
 pub(super) enum Kind {
     Change,
+    Access,
     Denied,
     Unauthenticated,
 }
@@ -70,10 +73,20 @@ impl Event {
         }
     }
 
+    pub fn set_actor(&mut self, actor: pb::Actor) {
+        self.node = actor.node;
+        self.user = actor.user;
+        self.credential = actor.credential_id;
+        self.token_subject = actor.token_subject;
+        self.email = actor.email;
+        self.address = actor.address;
+    }
+
     /// Returns the event's subject. Subjects contain no text from users, so their number is small and fixed.
     pub fn subject(&self) -> String {
         match self.kind {
             Kind::Change => format!("audit.change.{}", self.action),
+            Kind::Access => "audit.access".to_owned(),
             Kind::Denied => "audit.denied".to_owned(),
             Kind::Unauthenticated => "audit.unauthenticated".to_owned(),
         }

@@ -2,16 +2,21 @@
 //!
 //! The catalog queues an event in the same log entry as the change that it describes, so no change lacks its event,
 //! even while the audit stream is unavailable. The catalog leader moves the queued events into the stream. Denials and
-//! failed authentications bypass the queue, because unauthenticated callers must not be able to fill it.
+//! failed authentications bypass the queue, because unauthenticated callers must not be able to fill it. So do
+//! sign-ins, which must work without a quorum.
 
+mod accesses;
 mod changes;
 mod counts;
 mod event;
+mod hourly;
+mod messages;
 mod store;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use self::store::WriteError;
@@ -33,6 +38,8 @@ pub struct AuditLog {
     control: Arc<Control>,
     denials: Arc<Denials>,
     node_name: String,
+    accesses: Mutex<accesses::Accesses>,
+    recent: Mutex<hourly::Recent>,
 }
 
 impl AuditLog {
@@ -47,6 +54,8 @@ impl AuditLog {
             control,
             denials,
             node_name,
+            accesses: Mutex::default(),
+            recent: Mutex::default(),
         })
     }
 
@@ -88,11 +97,12 @@ impl AuditLog {
     pub async fn run(self: Arc<Self>, token: CancellationToken) {
         let view = self.control.view();
         // The futures are large enough to overflow the stack of an unoptimised build.
-        let write = futures_util::future::join4(
+        let write = futures_util::future::join5(
             Box::pin(self.maintain_stream(AUDIT_STREAM, || view.access().is_audited())),
             Box::pin(self.maintain_stream(GROUPS_STREAM, || view.stream(SYSTEM_NAMESPACE, GROUPS_STREAM).is_some())),
             Box::pin(self.write_changes()),
             Box::pin(self.write_counts()),
+            Box::pin(self.write_accesses()),
         );
         token.run_until_cancelled(write).await;
     }

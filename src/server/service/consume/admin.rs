@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 
 use super::start::check_start;
-use super::{ResolvedConsumer, query_by_name, shard_report, unexpected};
+use super::{ResolvedConsumer, query_by_name, shard_report, target_of, unexpected};
 use crate::admission::Admission;
 use crate::base::{boxed, reason};
 use crate::broker::Broker;
@@ -20,7 +20,7 @@ use crate::wire::options::CONSUMER;
 use crate::wire::spec::check_active;
 use crate::wire::v1::{self, Action, ConsumerSharing};
 use crate::wire::{consumer_spec, internal as pb};
-use crate::{AuditLog, Permission, RequestContext, ServiceError, Subjects};
+use crate::{AuditLog, ConsumerTarget, Permission, RequestContext, ServiceError};
 use pb::SettledKind;
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as ConsumerResponse;
@@ -58,12 +58,10 @@ impl ConsumerHandler {
     ) -> Result<v1::CreateConsumerResponse, ServiceError> {
         let spec = request.spec.unwrap_or_default();
         let requested = spec.clone();
-        let mut permission = Permission::any_of(CREATE_ACTIONS, &spec.namespace, &spec.stream);
-        if !context.is_granted(permission) {
-            // Make the denial suggest the narrowest grant.
-            let subjects = Subjects::Filters(&spec.filters);
-            permission = Permission::on(Action::Consume, &spec.namespace, &spec.stream, subjects);
-        }
+        let permission = context.either(
+            Permission::any_of(CREATE_ACTIONS, &spec.namespace, &spec.stream).for_any_consumer(),
+            ConsumerTarget::of(&spec).consume_permission(&spec.namespace, &spec.stream),
+        );
         self.admission.ensure_accepting_changes(context, permission)?;
         let spec =
             consumer_spec::normalise(&spec).map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
@@ -73,7 +71,7 @@ impl ConsumerHandler {
             .directory
             .query_first_shard((&spec.namespace, &spec.stream), query_by_name(&spec.name))
             .await?;
-        context.require_consume_or_manage(&stream, &spec.filters)?;
+        context.require_consume_or_manage(&stream, ConsumerTarget::of(&spec))?;
         context.require_deliver_subject(&stream.spec.namespace, &spec, None)?;
         check_start(&stream, &spec, None)?;
         let is_standby = found.first().is_some_and(|found| found.standby);
@@ -111,7 +109,7 @@ impl ConsumerHandler {
             };
             let existing_spec = existing.spec.clone().unwrap_or_default();
             // The error below describes the existing consumer.
-            context.require_consumer(&spec.namespace, &spec.stream, &existing_spec.filters)?;
+            context.require_consumer(&spec.namespace, &spec.stream, ConsumerTarget::of(&existing_spec))?;
             if let Some(difference) = consumer_spec::difference(&existing_spec, &spec) {
                 let message = format!("consumer {:?} exists, and differs in {difference}", existing_spec.name);
                 return Err(ServiceError::new(reason::CONSUMER_DIFFERS, message));
@@ -151,12 +149,13 @@ impl ConsumerHandler {
         request: v1::GetConsumerRequest,
     ) -> Result<v1::GetConsumerResponse, ServiceError> {
         let permission = Permission::any_of(VIEW_ACTIONS, &request.namespace, &request.stream);
-        self.admission.ensure_member(context, permission)?;
+        self.admission
+            .ensure_member(context, context.before_lookup(permission, &request.name))?;
         let resolved = self
             .directory
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
-        context.require_consumer(&request.namespace, &request.stream, resolved.filters())?;
+        context.require_consumer(&request.namespace, &request.stream, resolved.target())?;
         let mut consumer = self.directory.describe_consumer(&resolved).await;
         // An error can quote its message.
         if !context.allows(resolved.consume_permission()) {
@@ -175,7 +174,7 @@ impl ConsumerHandler {
         mut request: v1::ListConsumersRequest,
     ) -> Result<v1::ListConsumersResponse, ServiceError> {
         let permission = Permission::any_of(VIEW_ACTIONS, &request.namespace, &request.stream);
-        self.admission.ensure_member(context, permission)?;
+        self.admission.ensure_member(context, permission.for_any_consumer())?;
         let max = match request.page_size {
             0 => PAGE_SIZE_MAX,
             size => size.min(PAGE_SIZE_MAX),
@@ -222,8 +221,8 @@ impl ConsumerHandler {
         let (namespace, stream) = (request.namespace.as_str(), request.stream.as_str());
         let name_of = |figures: &pb::ConsumerFigures| Some(figures.consumer.as_ref()?.spec.as_ref()?.name.clone());
         let is_visible = |figures: &pb::ConsumerFigures| {
-            let spec = figures.consumer.as_ref().and_then(|consumer| consumer.spec.as_ref());
-            context.may_see_consumer(namespace, stream, spec.map_or(&[], |spec| &spec.filters))
+            let consumer = figures.consumer.as_ref();
+            consumer.is_some_and(|consumer| context.may_see_consumer(namespace, stream, target_of(consumer)))
         };
         // Skip pages on which the caller may see nothing, so that the next page token names a visible consumer.
         let (shards, first, is_last) = loop {
@@ -304,7 +303,7 @@ impl ConsumerHandler {
             let is_last = page.len() < RECORDS_PER_QUERY as usize;
             for spec in page.into_iter().filter_map(|report| report.consumer?.spec) {
                 query.after.clone_from(&spec.name);
-                if context.may_see_consumer(namespace, stream, &spec.filters) {
+                if context.may_see_consumer(namespace, stream, ConsumerTarget::of(&spec)) {
                     names.push(spec.name);
                 }
             }
@@ -326,7 +325,8 @@ impl ConsumerHandler {
         request: v1::DeleteConsumerRequest,
     ) -> Result<v1::DeleteConsumerResponse, ServiceError> {
         let permission = Permission::stream(Action::Manage, &request.namespace, &request.stream);
-        self.admission.ensure_accepting_changes(context, permission)?;
+        self.admission
+            .ensure_accepting_changes(context, context.before_lookup(permission, &request.name))?;
         self.control.catch_up().await?;
         let resolved = self
             .directory
@@ -341,7 +341,7 @@ impl ConsumerHandler {
             }
             resolved => resolved?,
         };
-        context.require_manage(&resolved.stream, resolved.filters())?;
+        context.require_manage_consumer(&resolved.stream, resolved.target())?;
         self.directory.check_active(&resolved)?;
         self.audit
             .record(context, "consumer.delete", resolved.audit_target(), String::new())
@@ -359,12 +359,13 @@ impl ConsumerHandler {
         request: v1::ReleaseConsumerRequest,
     ) -> Result<v1::ReleaseConsumerResponse, ServiceError> {
         let permission = Permission::stream(Action::Manage, &request.namespace, &request.stream);
-        self.admission.ensure_accepting_changes(context, permission)?;
+        self.admission
+            .ensure_accepting_changes(context, context.before_lookup(permission, &request.name))?;
         let resolved = self
             .directory
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
-        context.require_manage(&resolved.stream, resolved.filters())?;
+        context.require_manage_consumer(&resolved.stream, resolved.target())?;
         self.directory.check_active(&resolved)?;
         if resolved.spec().sharing() != ConsumerSharing::Exclusive {
             let what = "the consumer is not exclusive, so there is nothing to release";
@@ -387,6 +388,10 @@ impl ConsumerHandler {
         if current.holder == 0 {
             return Ok(v1::ReleaseConsumerResponse::default());
         }
+        let detail = format!("from session {:016x}", current.holder);
+        self.audit
+            .record(context, "consumer.release", resolved.audit_target(), detail)
+            .await?;
         let shards = self.directory.describe_consumer(&resolved).await.shards;
         let settled = |kind: SettledKind| pb::Settled {
             kind: kind.into(),

@@ -75,7 +75,7 @@ impl DeadLetterHandler {
         context: &RequestContext,
         request: v1::ListDeadLettersRequest,
     ) -> Result<v1::ListDeadLettersResponse, ServiceError> {
-        let permission = context.consumer_lookup(&request.namespace, &request.stream);
+        let permission = context.consumer_lookup(&request.namespace, &request.stream, &request.name);
         self.admission.ensure_member(context, permission)?;
         context.check_rate(Rate::Read)?;
         let response = self.page_of_dead_letters(context, request).await?;
@@ -105,12 +105,13 @@ impl DeadLetterHandler {
         // A shard assigns ranges of sequences before the filters are applied, so a client can reject a message that
         // the consumer would never have delivered.
         let may_see = |subject: &str| {
-            context.allows(Permission::on(
+            let permission = Permission::on(
                 Action::Consume,
                 &request.namespace,
                 &request.stream,
                 Subjects::One(subject),
-            ))
+            );
+            context.allows(permission.for_consumer(resolved.target().name))
         };
         let after = request.after.unwrap_or_default();
         let (mut response, mut bytes) = (v1::ListDeadLettersResponse::default(), 0);
@@ -184,29 +185,23 @@ impl DeadLetterHandler {
             &[Action::Consume, Action::Manage]
         };
         let permission = Permission::any_of(actions, &request.namespace, &request.stream);
-        self.admission.ensure_accepting_changes(context, permission)?;
+        self.admission
+            .ensure_accepting_changes(context, context.before_lookup(permission, &request.name))?;
         let resolved = self
             .directory
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
         if request.drop {
-            context.require_manage(&resolved.stream, resolved.filters())?;
-            let detail = match request.letters.len() {
-                0 if !request.all => {
-                    let why = "`letters` is empty; to discard every dead letter, set `all`, or upgrade the client";
-                    return Err(ServiceError::new(reason::BAD_REQUEST, why));
-                }
-                0 => "all dead letters".to_owned(),
-                count => format!("{count} selected dead letters"),
-            };
-            self.audit
-                .record(context, "dead_letters.drop", resolved.audit_target(), detail)
-                .await?;
+            context.require_manage_consumer(&resolved.stream, resolved.target())?;
+            if request.letters.is_empty() && !request.all {
+                let why = "`letters` is empty; to discard every dead letter, set `all`, or upgrade the client";
+                return Err(ServiceError::new(reason::BAD_REQUEST, why));
+            }
         } else {
-            context.require_consume_or_manage(&resolved.stream, resolved.filters())?;
+            context.require_consume_or_manage(&resolved.stream, resolved.target())?;
         }
         let mut settled = 0;
-        let mut result = self.settle_letters(&resolved, &request, &mut settled).await;
+        let mut result = self.settle_letters(context, &resolved, &request, &mut settled).await;
         if result.is_ok() && !request.drop {
             result = self.mirror_replay(resolved.stream.id, &request, settled).await;
         }
@@ -259,9 +254,10 @@ impl DeadLetterHandler {
     }
 
     /// Replays or drops dead letters. Adds the number that were replayed or dropped to `settled`, even if a later step
-    /// fails.
+    /// fails. The audit log receives the letters of each step first, so a request for all letters names them too.
     async fn settle_letters(
         &self,
+        context: &RequestContext,
         resolved: &ResolvedConsumer,
         request: &v1::SettleDeadLettersRequest,
         settled: &mut u64,
@@ -275,10 +271,10 @@ impl DeadLetterHandler {
                 format!("at most {NAMED_MAX} dead letters can be listed in one request; list none to select all");
             return Err(ServiceError::new(reason::BAD_REQUEST, what));
         }
-        let kind = if request.drop {
-            SettledKind::Dropped
+        let (kind, action) = if request.drop {
+            (SettledKind::Dropped, "dead_letters.drop")
         } else {
-            SettledKind::Revived
+            (SettledKind::Revived, "dead_letters.replay")
         };
         for access in &resolved.shards {
             // Move only forward, so that replayed messages that become dead letters again are left alone.
@@ -295,6 +291,9 @@ impl DeadLetterHandler {
                 if ranges.is_empty() {
                     break;
                 }
+                self.audit
+                    .record_messages(context, action, resolved.audit_target(), access.place.index, &ranges)
+                    .await?;
                 let consume = pb::RelayConsume {
                     consumer: resolved.record.id,
                     settled: vec![pb::Settled {

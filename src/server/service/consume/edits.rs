@@ -11,7 +11,7 @@ use crate::wire::internal::relay_consumer_set::Conflict;
 use crate::wire::options::CONSUMER;
 use crate::wire::spec::check_active;
 use crate::wire::v1::{self, Action, ConsumerSharing};
-use crate::{Permission, RequestContext, ServiceError};
+use crate::{ConsumerTarget, Permission, RequestContext, ServiceError};
 
 /// Maximum number of sequences that a consumer of a work queue revisits in a shard. One log entry queues them all.
 const REVISIT_MAX: u64 = 1 << 24;
@@ -75,14 +75,15 @@ impl ConsumerHandler {
     ) -> Result<v1::UpdateConsumerResponse, ServiceError> {
         let wanted = request.spec.unwrap_or_default();
         let permission = Permission::stream(Action::Manage, &wanted.namespace, &wanted.stream);
-        self.admission.ensure_accepting_changes(context, permission)?;
+        self.admission
+            .ensure_accepting_changes(context, context.before_lookup(permission, &wanted.name))?;
         // Catch up with the catalog, because the stream may have been removed and created again.
         self.control.catch_up().await?;
         let mut resolved = self
             .directory
             .consumer(&wanted.namespace, &wanted.stream, &wanted.name)
             .await?;
-        context.require_manage(&resolved.stream, resolved.filters())?;
+        context.require_manage_consumer(&resolved.stream, resolved.target())?;
         self.directory.check_active(&resolved)?;
         let now = resolved.record.revision;
         if request.expected_revision.is_some_and(|expected| expected != now) {
@@ -101,7 +102,7 @@ impl ConsumerHandler {
             .map_err(|e| ServiceError::new(reason::BAD_CONSUMER, e.to_string()))?;
         context.require_deliver_subject(&wanted.namespace, &spec, resolved.record.spec.as_ref())?;
         if spec.filters != resolved.filters() || spec.headers_only != resolved.spec().headers_only {
-            context.require_manage(&resolved.stream, &spec.filters)?;
+            context.require_manage_consumer(&resolved.stream, ConsumerTarget::of(&spec))?;
             self.check_filter_edit(&mut resolved, &spec).await?;
             self.directory.list_edit(&mut resolved.record);
             resolved.record.filter_revision = now + 1;
@@ -190,13 +191,14 @@ impl ConsumerHandler {
         request: v1::ResetConsumerRequest,
     ) -> Result<v1::ResetConsumerResponse, ServiceError> {
         let permission = Permission::stream(Action::Manage, &request.namespace, &request.stream);
-        self.admission.ensure_accepting_changes(context, permission)?;
+        self.admission
+            .ensure_accepting_changes(context, context.before_lookup(permission, &request.name))?;
         self.control.catch_up().await?;
         let mut resolved = self
             .directory
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
-        context.require_manage(&resolved.stream, resolved.filters())?;
+        context.require_manage_consumer(&resolved.stream, resolved.target())?;
         self.directory.check_active(&resolved)?;
         let now = resolved.record.revision;
         if let Some(expected) = request.revision.filter(|meant| *meant != now) {

@@ -88,7 +88,7 @@ impl ConsumerHandler {
                 .consumer(&declared.namespace, &declared.stream, &declared.name)
         };
         let mut consumer = find().await?;
-        context.require_consumer(&declared.namespace, &declared.stream, consumer.filters())?;
+        context.require_consumer(&declared.namespace, &declared.stream, consumer.target())?;
         let editable = self.directory.check_active(&consumer);
         let is_editable = editable.is_ok();
         let declaration = self.declaration((requested, &declared), true);

@@ -14,6 +14,7 @@ mod ensure;
 mod flow;
 mod headers_only;
 pub(super) mod offsets;
+mod pending;
 pub(super) mod pull;
 mod reconcile;
 mod recovered;
@@ -31,7 +32,7 @@ use self::directory::ConsumerDirectory;
 use super::admission::Admission;
 use super::resolver::StreamResolver;
 use super::topology::Topology;
-use super::{Permission, ServiceError, Subjects};
+use super::{AuditLog, ConsumerTarget, Permission, ServiceError};
 use crate::base::reason;
 use crate::broker::error::ReadError;
 use crate::broker::{Broker, ShardAccess};
@@ -49,6 +50,7 @@ pub struct DeliveryHandler {
     pub(super) resolver: Arc<StreamResolver>,
     pub(super) topology: Arc<Topology>,
     pub(super) directory: Arc<ConsumerDirectory>,
+    pub(super) audit: Arc<AuditLog>,
 }
 
 /// A consumer together with its stream and the stream's shards.
@@ -69,10 +71,14 @@ impl ResolvedConsumer {
         self.record.spec.as_ref().map_or(&[], |spec| &spec.filters)
     }
 
+    pub(crate) fn target(&self) -> ConsumerTarget<'_> {
+        target_of(&self.record)
+    }
+
     /// Returns the permission to receive the consumer's messages.
     fn consume_permission(&self) -> Permission<'_> {
-        let (stream, subjects) = (&self.stream.spec, Subjects::Filters(self.filters()));
-        Permission::on(v1::Action::Consume, &stream.namespace, &stream.name, subjects)
+        let stream = &self.stream.spec;
+        self.target().consume_permission(&stream.namespace, &stream.name)
     }
 
     /// Returns the consumer's name in audit events.
@@ -80,6 +86,11 @@ impl ResolvedConsumer {
         let stream = &self.stream.spec;
         format!("{}/{}/{}", stream.namespace, stream.name, self.spec().name)
     }
+}
+
+fn target_of(record: &pb::ConsumerRecord) -> ConsumerTarget<'_> {
+    let unnamed = ConsumerTarget { name: "", filters: &[] };
+    record.spec.as_ref().map_or(unnamed, ConsumerTarget::of)
 }
 
 /// Builds a query for the consumer with this name.

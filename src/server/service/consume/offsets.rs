@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{ConsumerHandler, not_found, query_by_name, unexpected};
+use super::{ConsumerHandler, not_found, query_by_name, target_of, unexpected};
 use crate::base::boxed;
 use crate::base::reason;
 use crate::broker::{Consistency, ShardAccess};
@@ -10,7 +10,7 @@ use crate::wire::consumer_spec::RECORDS_PER_QUERY;
 use crate::wire::internal::{self as pb, relay_consumer::What, relay_consumer_answer::Result as ConsumerResponse};
 use crate::wire::kafka::consumer_name;
 use crate::wire::v1;
-use crate::{Permission, RequestContext, ServiceError, StreamView};
+use crate::{ConsumerTarget, Permission, RequestContext, ServiceError, StreamView};
 
 /// The consumer of a group in one stream.
 pub struct GroupOffsets<'a> {
@@ -32,7 +32,7 @@ impl ConsumerHandler {
     ) -> Result<Option<GroupOffsets<'a>>, ServiceError> {
         let (spec, name, is_required) = (&stream.spec, consumer_name(group), create);
         self.admission.ensure_accepting(context, Permission::Connect)?;
-        context.require_consumer(&spec.namespace, &spec.name, &[])?;
+        context.require_consumer(&spec.namespace, &spec.name, ConsumerTarget::kafka_group(group))?;
         self.resolver.check_current(stream)?;
         let first = self.broker.shard(stream, 0)?;
         loop {
@@ -78,13 +78,8 @@ impl ConsumerHandler {
         }
     }
 
-    /// Returns the groups that have offsets in a stream.
-    pub async fn kafka_groups(
-        &self,
-        context: &RequestContext,
-        stream: &StreamView,
-    ) -> Result<Vec<String>, ServiceError> {
-        context.require_consumer(&stream.spec.namespace, &stream.spec.name, &[])?;
+    /// Returns the groups that have offsets in a stream. The caller must check permissions before it reveals one.
+    pub async fn kafka_groups(&self, stream: &StreamView) -> Result<Vec<String>, ServiceError> {
         let (first, mut groups) = (self.broker.shard(stream, 0)?, Vec::new());
         let mut query = pb::RelayConsumerLook {
             max: RECORDS_PER_QUERY,
@@ -175,9 +170,9 @@ impl GroupOffsets<'_> {
             .admission
             .ensure_accepting_changes(context, Permission::Connect)?;
         if commit.offset.is_some() {
-            context.require_consume_or_manage(stream, &[])?;
+            context.require_consume_or_manage(stream, target_of(&self.record))?;
         } else {
-            context.require_manage(stream, &[])?;
+            context.require_manage_consumer(stream, target_of(&self.record))?;
             let target = format!("{}/{}/{}", stream.spec.namespace, stream.spec.name, self.name);
             handler
                 .audit

@@ -50,7 +50,7 @@ impl DeliveryHandler {
         name: &str,
     ) -> Result<BoundConsumer, ServiceError> {
         self.admission
-            .ensure_member(&context, context.consumer_lookup(namespace, stream))?;
+            .ensure_member(&context, context.consumer_lookup(namespace, stream, name))?;
         let resolved = self.directory.consumer(namespace, stream, name).await?;
         context.require(resolved.consume_permission())?;
         require_one_shard(&resolved.stream)?;

@@ -126,7 +126,7 @@ impl DeliveryHandler {
         let tokens = parse_tokens(&request.acks)?;
         let (namespace, stream, name) = tokens[0].names();
         self.admission
-            .ensure_accepting(context, context.consumer_lookup(namespace, stream))?;
+            .ensure_accepting(context, context.consumer_lookup(namespace, stream, name))?;
         let resolved = resume::find_namesake(self, (namespace, stream, name), &tokens[0].resume_token).await?;
         context.require(resolved.consume_permission())?;
         self.resolver.check_current(&resolved.stream)?;

@@ -306,32 +306,6 @@ impl DeliveryHandler {
         Ok(Some(next))
     }
 
-    /// Applies an ack to a message that `consumer` reports as pending, whichever client holds it.
-    pub async fn settle_pending(
-        &self,
-        context: &RequestContext,
-        consumer: &v1::Consumer,
-        ack: v1::Ack,
-    ) -> Result<(), ServiceError> {
-        let spec = consumer.spec.clone().unwrap_or_default();
-        let permission = context.consumer_lookup(&spec.namespace, &spec.stream);
-        self.admission.ensure_accepting(context, permission)?;
-        let resolved = self
-            .directory
-            .consumer(&spec.namespace, &spec.stream, &spec.name)
-            .await?;
-        context.require(resolved.consume_permission())?;
-        self.resolver.check_current(&resolved.stream)?;
-        self.directory.check_delivers(&resolved)?;
-        let is_same = (resolved.record.id, resolved.record.reset_revision) == (consumer.id, consumer.reset_revision);
-        let acks = acks_by_shard(vec![ack], resolved.shards.len())?;
-        if is_same && self.commit_acks(&resolved, acks).await?.is_some() {
-            return Ok(());
-        }
-        let why = "the consumer was reset or replaced in the meantime";
-        Err(ServiceError::new(reason::STALE_ACK, why))
-    }
-
     /// Returns the next messages, still without their ack tokens.
     pub(super) async fn serve_call(
         &self,
@@ -339,7 +313,7 @@ impl DeliveryHandler {
         request: &v1::PullRequest,
         call: Call,
     ) -> Result<(v1::PullResponse, Option<BytePermit>), ServiceError> {
-        let permission = context.consumer_lookup(&request.namespace, &request.stream);
+        let permission = context.consumer_lookup(&request.namespace, &request.stream, &request.consumer);
         self.admission.ensure_accepting(context, permission)?;
         if request.max_messages > MESSAGES_MAX {
             let what = format!("max_messages must be 0 to {MESSAGES_MAX}, not {}", request.max_messages);

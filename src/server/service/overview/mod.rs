@@ -19,12 +19,13 @@ pub use self::snapshot::{Availability, ClusterOverview, ConsumerOverview, Replic
 
 use self::snapshot::Snapshot;
 use super::admission::{Admission, unless_drained};
-use super::{Permission, RequestContext, ServiceError, Subjects};
+use super::{ConsumerTarget, Permission, RequestContext, ServiceError, Subjects};
 use crate::base::reason;
 use crate::control::operations::Operations;
 use crate::control::view::View;
 use crate::machine::meta::Resource;
 use crate::model::NodeId;
+use crate::wire::access::name_in_grants;
 use crate::wire::v1::Action;
 
 const COLLECT_INTERVAL: Duration = Duration::from_secs(2);
@@ -224,8 +225,12 @@ impl Overview {
     pub fn consumers<'a>(&self, stream: &'a StreamOverview) -> Vec<&'a ConsumerOverview> {
         let spec = &stream.view.spec;
         let is_visible = |consumer: &&ConsumerOverview| {
+            let (name, filters) = (
+                name_in_grants(&consumer.name, &consumer.kafka_group),
+                &consumer.filters[..],
+            );
             self.context
-                .may_see_consumer(&spec.namespace, &spec.name, &consumer.filters)
+                .may_see_consumer(&spec.namespace, &spec.name, ConsumerTarget { name, filters })
         };
         stream.consumers.iter().filter(is_visible).collect()
     }
@@ -258,10 +263,15 @@ impl Overview {
         limits.into_iter().collect()
     }
 
-    /// Returns true if the caller may perform `action` on at least one subject of the stream.
+    /// Returns true if the caller may perform `action` on at least one subject of the stream. For `consume`, one
+    /// consumer is enough.
     pub fn allows(&self, action: Action, stream: &StreamOverview) -> bool {
         let spec = &stream.view.spec;
         let permission = Permission::stream(action, &spec.namespace, &spec.name);
-        self.context.allows(permission)
+        if action == Action::Consume {
+            self.context.allows(permission.for_any_consumer())
+        } else {
+            self.context.allows(permission)
+        }
     }
 }

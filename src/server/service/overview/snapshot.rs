@@ -83,6 +83,8 @@ pub struct ShardOverview {
 pub struct ConsumerOverview {
     id: u64,
     pub name: String,
+    /// Empty unless the consumer stores the offsets of a Kafka group.
+    pub kafka_group: String,
     pub filters: Vec<String>,
     pub paused_until_us: Option<u64>,
     /// The position in each shard that was reported, by shard index. The name and the filters are empty.
@@ -240,10 +242,12 @@ impl StreamOverview {
                     continue;
                 }
                 let name = std::mem::take(&mut position.name);
+                let kafka_group = std::mem::take(&mut position.kafka_group);
                 let filters = std::mem::take(&mut position.filters);
                 let consumer = consumers.entry(position.id).or_insert_with(|| ConsumerOverview {
                     id: position.id,
                     name,
+                    kafka_group,
                     filters,
                     paused_until_us: position.paused_until_us,
                     ..ConsumerOverview::default()

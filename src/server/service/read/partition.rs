@@ -25,14 +25,11 @@ use crate::{Permission, RequestContext, ServiceError, StreamView, Subjects};
 /// A client that reads many shards has a reader for each, so each gets a part of the usual read-ahead.
 const READ_AHEAD_SHARES: usize = 4;
 
-/// Returns the permission to read whole shards. `consume` is enough, because a new consumer can start anywhere.
+/// Returns the permission to read whole shards. `consume` on any consumer is enough, because a new consumer can
+/// start anywhere, and a fetch does not name its group.
 pub fn partition_permission<'a>(context: &RequestContext, stream: &'a StreamView) -> Permission<'a> {
     let on = |action| Permission::on(action, &stream.spec.namespace, &stream.spec.name, Subjects::All);
-    on(if context.is_granted(on(Action::Read)) {
-        Action::Read
-    } else {
-        Action::Consume
-    })
+    context.either(on(Action::Read), on(Action::Consume).for_any_consumer())
 }
 
 /// Returns the first position at which a client may resume.

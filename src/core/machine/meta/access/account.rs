@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::link_scope::{LinkScope, Resource};
 use super::view::{AccessView, UserView};
-use crate::wire::access::Grant;
+use crate::wire::access::{CLUSTER_ACTIONS, Consumers, Grant};
 use crate::wire::v1::{self, Action};
 
 /// The way in which a user's request has reached this cluster.
@@ -90,12 +90,30 @@ impl Account {
         self.first.is_admin() && self.limits().next().is_none()
     }
 
-    /// Returns the grants that allow an action on at least some subjects of a resource.
+    /// Returns whether any grant of the account names consumers.
+    pub fn names_consumers(&self, access: &AccessView) -> bool {
+        let carried = self.carried.iter().flat_map(|(user, _)| &user.grants);
+        let mut grants = access.grants_of(&self.first).chain(carried);
+        grants.any(|grant| grant.stream.consumers.is_some())
+    }
+
+    /// Returns the grants that allow an action on at least some subjects of a resource as a whole.
     pub fn grants<'a>(
         &'a self,
         access: &'a AccessView,
         action: Action,
         resource: Resource<'a>,
+    ) -> impl Iterator<Item = &'a Grant> {
+        self.grants_for(access, action, resource, Consumers::All)
+    }
+
+    /// Returns the grants that allow an action on at least some subjects of these consumers of a resource.
+    pub fn grants_for<'a>(
+        &'a self,
+        access: &'a AccessView,
+        action: Action,
+        resource: Resource<'a>,
+        consumers: Consumers<&'a str>,
     ) -> impl Iterator<Item = &'a Grant> {
         let (mut local, mut carried) = (None, None);
         if self.has_local && self.limits().all(|link| link.allows(action, resource)) {
@@ -109,9 +127,10 @@ impl Account {
         }
         let grants = local.into_iter().flatten().chain(carried.into_iter().flatten());
         grants.filter(move |grant| {
-            // Operators must see the streams that they move, so `operate` includes `observe`.
-            let is_implied = action == Action::Observe && grant.actions.contains(Action::Operate);
-            (grant.actions.contains(action) || is_implied) && resource.is_in(grant)
+            // Operators and backups must see the streams that they move or copy.
+            let is_implied =
+                action == Action::Observe && CLUSTER_ACTIONS.iter().any(|wide| grant.actions.contains(*wide));
+            (grant.actions.contains(action) || is_implied) && resource.is_in(grant) && grant.covers_consumers(consumers)
         })
     }
 

@@ -93,7 +93,7 @@ impl LinkScope {
                 Action::Read | Action::Consume | Action::Observe => Some(RemoteRight::Read),
                 // A cluster that can become the writer already controls the settings, messages and consumers.
                 Action::Manage => Some(RemoteRight::TakeOver),
-                Action::Operate | Action::Unspecified => None,
+                Action::Operate | Action::Backup | Action::Unspecified => None,
             },
         }
     }
@@ -128,7 +128,7 @@ impl LinkScope {
     ) -> impl Iterator<Item = (&'a NamePattern, &'a NamePattern)> {
         self.patterns.iter().filter_map(move |(namespace, stream)| {
             let namespace = intersection(namespace, &grant.namespace)?;
-            let stream = intersection(stream, &grant.stream)?;
+            let stream = intersection(stream, &grant.stream.streams)?;
             (!any_matches(&self.exclusions, namespace.as_str(), stream.as_str())).then_some((namespace, stream))
         })
     }
@@ -140,11 +140,10 @@ impl LinkScope {
         if actions == Actions::default() {
             return Vec::new();
         }
-        let parts = self.protected_parts(grant).map(|(namespace, stream)| v1::Grant {
-            actions: actions.iter().map(i32::from).collect(),
-            namespace: namespace.to_string(),
-            stream: stream.to_string(),
-            ..grant.to_proto()
+        let parts = self.protected_parts(grant).map(|(namespace, streams)| {
+            let mut part = grant.clone();
+            (part.actions, part.namespace, part.stream.streams) = (actions, namespace.clone(), streams.clone());
+            part.to_proto()
         });
         parts.collect()
     }

@@ -23,6 +23,7 @@ mod view;
 
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::commit::{Applied, Commit};
@@ -34,7 +35,7 @@ use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::Revision;
 use crate::model::access::password::is_password_id;
 use crate::model::limits::NAMESPACE_QUOTAS_MAX;
-use crate::wire::access::{Grant, GrantSet, RevokeError, token_match};
+use crate::wire::access::{Grant, GrantSet, RevokeError, is_narrow, token_match};
 use crate::wire::internal::v1::{self as pb, meta_command::Op};
 use crate::wire::v1::{self, AccessMode};
 pub use account::{Account, Route};
@@ -140,8 +141,23 @@ pub(super) fn adds_password(op: &Op) -> bool {
         || matches!(op, Op::UpdateUser(update) if update.add_credentials.iter().any(is_password))
 }
 
-/// Returns whether a command requires [`Feature::Tokens`](mainstem_protocol::feature::Feature::Tokens).
-pub fn needs_tokens(op: &Op) -> bool {
+/// Returns the features that must be active before an access command may enter the log or be applied.
+pub fn access_features(op: &Op) -> impl Iterator<Item = Feature> + use<> {
+    let tokens = needs_tokens(op).then_some(Feature::Tokens);
+    let grants = has_narrow_grant(op).then_some(Feature::NarrowGrants);
+    tokens.into_iter().chain(grants)
+}
+
+fn has_narrow_grant(op: &Op) -> bool {
+    let has = |grants: &[v1::Grant]| grants.iter().any(is_narrow);
+    matches!(op, Op::CreateUser(user) if has(&user.grants))
+        || matches!(op, Op::UpdateUser(update) if has(&update.add_grants) || has(&update.remove_grants))
+        || matches!(op, Op::CreateRole(role) if has(&role.grants))
+        || matches!(op, Op::UpdateRole(update) if has(&update.add_grants) || has(&update.remove_grants))
+        || matches!(op, Op::CarryUsers(carry) if carry.stored.iter().any(|user| has(&user.grants)))
+}
+
+fn needs_tokens(op: &Op) -> bool {
     let has_token = |added: &[v1::Credential]| added.iter().any(|added| token_match(added).is_some());
     matches!(op, Op::SetIssuer(_) | Op::RefreshIssuer(_) | Op::DeleteIssuer(_))
         || matches!(op, Op::CreateUser(user) if has_token(&user.credentials))

@@ -302,6 +302,16 @@ pub(super) fn describe(
             &set.stream_id,
             [("name", set.aside_name.clone())],
         )?,
+        // A member repeats the command when it restarts.
+        Op::JoinNode(join) if nodes.get(NodeId::new(join.node_id)).is_none() => {
+            let former = (join.former_node_id != 0).then_some(join.former_node_id);
+            let details = [
+                ("node_id", join.node_id.to_string()),
+                ("peer_address", join.peer_address.clone()),
+                ("former_node_id", list(former)),
+            ];
+            event("node.join", "", &join.name, details)
+        }
         Op::DrainNode(drain) => {
             let details = [("leaders_only", flag(drain.leaders_only))];
             event("node.drain", "", &node_name(nodes, drain.node_id), details)

@@ -15,6 +15,7 @@ mod stream;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mainstem_protocol::feature::Feature;
 use prost::Message;
 
 use super::access::only_revokes;
@@ -186,7 +187,8 @@ pub(super) fn check_events(events: &[pb::AuditEvent]) -> Result<(), MetaRejectio
 fn helps_recovery(op: &Op) -> bool {
     matches!(
         op,
-        Op::DrainNode(_)
+        Op::JoinNode(_)
+            | Op::DrainNode(_)
             | Op::UndrainNode(_)
             | Op::RemoveNode(_)
             | Op::RemoveLostNodes(_)
@@ -212,8 +214,11 @@ impl MetaMachine {
     ) -> Result<MetaOutcome, MetaRejection> {
         // These commands are run from a node's console, so they have no authenticated caller.
         let is_local = matches!(op, Op::InitCluster(_) | Op::RecoverAdmin(_) | Op::Rescued(_));
+        // A node joins with the cluster token instead of a user's credential.
+        let is_join = matches!(op, Op::JoinNode(_)) && self.cluster.has(Feature::AuditedJoins);
         let may_start_auditing = matches!(op, Op::InitCluster(_) | Op::SetAccessMode(_));
-        let is_audited = (command.by.is_some() || is_local) && (self.access.view().is_audited() || may_start_auditing);
+        let is_audited =
+            (command.by.is_some() || is_local || is_join) && (self.access.view().is_audited() || may_start_auditing);
         let event = if is_audited {
             describe(&self.nodes, &self.streams, &self.access, op)
         } else {

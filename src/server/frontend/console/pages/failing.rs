@@ -3,10 +3,9 @@
 use maud::{Html, html};
 
 use super::stream::Selected;
-use crate::base::reason;
 use crate::console::call::{Call, Outcome, Reply};
 use crate::console::view::{format, ui};
-use crate::service::{ConsumerOverview, ServiceError};
+use crate::service::ConsumerOverview;
 use crate::wire::v1::{self, AckKind, Action};
 
 const SHARDS_SHOWN: usize = 25;
@@ -66,39 +65,21 @@ pub async fn skip(call: &Call) -> Outcome {
 }
 
 async fn settle(call: &Call, kind: AckKind, why: &str, done: &str) -> Outcome {
-    let selected = Selected::for_any_of(call, &[Action::Consume]).await?;
+    let selected = Selected::of(call).await?;
     let (shard, sequence) = (
         call.form.required_number("shard")?,
         call.form.required_number("sequence")?,
     );
     let name = call.params.get("consumer");
-    let request = v1::GetConsumerRequest {
+    let request = v1::SettlePendingRequest {
         namespace: selected.spec().namespace.clone(),
         stream: selected.spec().name.clone(),
         name: name.to_owned(),
-    };
-    let response = call.service().consumers.get_consumer(&call.context, request).await?;
-    let consumer = response.consumer.unwrap_or_default();
-    let report = consumer.shards.iter().find(|report| report.index == shard);
-    if report.is_some_and(|report| report.silent) {
-        let message = format!("the leader of shard {shard} does not respond");
-        return Err(ServiceError::new(reason::NOT_READY, message));
-    }
-    if !report.is_some_and(|report| report.oldest_pending.iter().any(|message| message.sequence == sequence)) {
-        let message = format!("{shard}:{sequence} is not one of the oldest pending messages, so nothing was done");
-        return Err(ServiceError::new(reason::NO_MESSAGE, message));
-    }
-    let ack = v1::Ack {
-        shard,
-        sequence,
+        position: Some(v1::MessagePosition { shard, sequence }),
         kind: kind.into(),
         reason: why.to_owned(),
-        ..v1::Ack::default()
     };
-    call.service()
-        .delivery
-        .settle_pending(&call.context, &consumer, ack)
-        .await?;
+    call.service().delivery.settle_pending(&call.context, request).await?;
     call.service().overview.refresh().await;
     Ok(Reply::redirect(&format!(
         "{}/consumers/{name}?done={done}",

@@ -198,7 +198,7 @@ impl Account<'_> {
         let reject = |status: &str| self.respond(reply, HeaderBlock::status(status), &[]);
         let (context, ordered) = (self.context(), self.ordered(stream, name));
         if ordered.is_none()
-            && let Err(error) = context.require(context.consumer_lookup(&self.access.namespace, stream))
+            && let Err(error) = context.require(context.consumer_lookup(&self.access.namespace, stream, name))
         {
             return reject(&format!("400 {}", error.message));
         }

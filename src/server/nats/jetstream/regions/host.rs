@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::call::{Call, Kind};
 use super::locate::Locator;
 use crate::Nats;
-use crate::access::Access;
+use crate::access::{Access, consumer_of};
 use crate::base::{ForwardedCaller, Principal};
 use crate::bus::{
     Envelope, EnvelopeKind, Interest, Message, NODE_NAMESPACE, Outbox, Publisher, Subscriber, Subscription,
@@ -131,12 +131,12 @@ struct Relay {
 }
 
 impl Subscriber for Relay {
-    fn may_consume(&self, deliver_subject: &str, stream: &str, stored_subject: &str) -> bool {
+    fn may_consume(&self, deliver_subject: &str, stream: &str, consumer: &str, stored_subject: &str) -> bool {
         let Some((id, _)) = self.push.as_ref().filter(|(_, subject)| subject == deliver_subject) else {
             return false;
         };
         let access = &self.client.access;
-        let is_allowed = access.is_open() || access.may_receive(stream, stored_subject);
+        let is_allowed = access.is_open() || access.may_receive(stream, consumer, stored_subject);
         if !is_allowed && !self.was_denied.swap(true, Relaxed) {
             Envelope::new(EnvelopeKind::Rejected, *id).send(&self.outbox);
         }
@@ -148,7 +148,12 @@ impl Subscriber for Relay {
         let id = match &self.push {
             Some((id, _)) if message.stream.is_empty() => is_status.then_some(*id),
             Some((id, _)) => self
-                .may_consume(message.subject, message.stream, message.stored_subject)
+                .may_consume(
+                    message.subject,
+                    message.stream,
+                    consumer_of(message),
+                    message.stored_subject,
+                )
                 .then_some(*id),
             None if self.client.access.accept(message) => {
                 message.subject.split('.').nth(2).and_then(|id| id.parse().ok())

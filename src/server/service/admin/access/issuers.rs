@@ -85,7 +85,7 @@ impl AccessHandler {
         context: &RequestContext,
         _: v1::ListIssuersRequest,
     ) -> Result<v1::ListIssuersResponse, ServiceError> {
-        let access = self.read(context)?;
+        let access = self.read_for_backup(context)?;
         let issuers = access.issuers().map(|issuer| v1::Issuer::clone(issuer)).collect();
         Ok(v1::ListIssuersResponse { issuers })
     }

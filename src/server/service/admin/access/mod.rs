@@ -86,6 +86,13 @@ impl AccessHandler {
         Ok(self.control.view().access())
     }
 
+    /// Like [`read`](Self::read), for the rules that a backup contains.
+    fn read_for_backup(&self, context: &RequestContext) -> Result<Arc<AccessView>, ServiceError> {
+        let permission = context.either(Permission::BACKUP, Permission::Admin);
+        self.admission.ensure_member(context, permission)?;
+        Ok(self.control.view().access())
+    }
+
     /// Removes the credentials that this cluster has withdrawn from a user that is being restored.
     async fn omit_withdrawn_credentials(&self, user: &mut v1::User) -> Result<(), ServiceError> {
         self.control.catch_up().await?;
@@ -295,7 +302,7 @@ impl AccessHandler {
         context: &RequestContext,
         request: v1::ListRolesRequest,
     ) -> Result<v1::ListRolesResponse, ServiceError> {
-        let access = self.read(context)?;
+        let access = self.read_for_backup(context)?;
         let roles = access.roles_after(&request.page_token).map(|role| role.record.clone());
         let page = Page::of(roles, request.page_size, |role| &role.name)?;
         Ok(v1::ListRolesResponse {

@@ -116,8 +116,8 @@ fn suggested_name(grant: Option<&v1::Grant>) -> String {
         None => ROLE_ADMIN.to_owned(),
         Some(grant) if grant.namespace == "*" => "ops".to_owned(),
         Some(grant) if grant.stream == "*" => "nats-app".to_owned(),
-        Some(grant) if grant.namespace == "default" => format!("{}-app", grant.stream),
-        Some(grant) => format!("{}-{}-app", grant.namespace, grant.stream),
+        Some(grant) if grant.namespace == "default" => format!("{}-app", grant.stream.replace('/', "-")),
+        Some(grant) => format!("{}-{}-app", grant.namespace, grant.stream.replace('/', "-")),
     };
     if check_user_name(&name).is_ok() {
         name

@@ -5,8 +5,6 @@
 
 use std::time::Duration;
 
-use mainstem_protocol::feature::Feature;
-
 use super::AccessHandler;
 use crate::access::Failover;
 use crate::base::reason;
@@ -14,6 +12,7 @@ use crate::control::AdminError;
 use crate::machine::meta::{AccessView, LinkScope};
 use crate::model::access::{ANONYMOUS, ROLE_ADMIN, SYSTEM_NAMESPACE, split_user_name};
 use crate::model::limits::USERS_MAX;
+use crate::wire::access::CLUSTER_ACTIONS;
 use crate::wire::internal::meta_command::Op;
 use crate::wire::{internal as pb, v1};
 use crate::{Permission, RequestContext, ServiceError};
@@ -46,13 +45,15 @@ fn known_users(access: &AccessView, cluster: &str) -> Vec<v1::User> {
     users
 }
 
-/// Removes the rights that no linked cluster may give: roles, `operate`, and access to the system namespace.
+/// Removes the rights that no linked cluster may give: roles, `operate`, `backup`, and access to the system namespace.
 pub(crate) fn restorable(mut user: v1::User, now_us: u64) -> v1::User {
     user.roles.clear();
     user.credentials
         .retain(|held| held.expires_us.is_none_or(|at| at > now_us));
     user.grants.retain_mut(|grant| {
-        grant.actions.retain(|action| *action != i32::from(v1::Action::Operate));
+        grant
+            .actions
+            .retain(|action| !CLUSTER_ACTIONS.map(i32::from).contains(action));
         !grant.actions.is_empty() && grant.namespace != SYSTEM_NAMESPACE
     });
     user
@@ -75,7 +76,7 @@ impl AccessHandler {
         };
         let (mut users, mut request) = (Vec::new(), pb::ShareUsersRequest::default());
         request.set_list(list);
-        request.accepts_tokens = Feature::Tokens.is_active(self.control.view().feature_level());
+        request.cluster_version = self.control.view().feature_level();
         loop {
             let page = tokio::time::timeout(PAGE_TIMEOUT, self.operations.remote_users(cluster, request.clone())).await;
             let page = page.map_err(|_| failed(reason::CLUSTER_UNREACHABLE, "it is not responding"))?;

@@ -99,12 +99,15 @@ impl BackupHandler {
         request: v1::ExportShardRequest,
     ) -> Result<(v1::ExportShardResponse, BytePermit), ServiceError> {
         let (namespace, name) = (&request.namespace, &request.name);
-        let read = Permission::on(v1::Action::Read, namespace, name, Subjects::All);
-        self.admission.ensure_accepting(context, read)?;
+        let on = |action| Permission::on(action, namespace, name, Subjects::All);
+        let permission = context.either(on(v1::Action::Backup), on(v1::Action::Read));
+        self.admission.ensure_accepting(context, permission)?;
         context.require(Permission::stream(v1::Action::Observe, namespace, name))?;
         context.throttle(Rate::Read).await;
         let stream = self.stream_with_id(namespace, name, &request.stream_id).await?;
         check_not_restoring(&stream)?;
+        let target = format!("{}/{}", stream.spec.namespace, stream.spec.name);
+        self.audit.record_hourly(context, "backup.export", target).await?;
         let piece_bytes = match request.piece_bytes as usize {
             0 => FILL_BYTES,
             bytes => bytes.clamp(PIECE_BYTES_MIN, FILL_BYTES),

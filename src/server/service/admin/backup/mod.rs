@@ -26,7 +26,7 @@ use crate::control::view::StreamView;
 use crate::machine::meta::is_backup_overdue;
 use crate::topology::Topology;
 use crate::wire::v1;
-use crate::{NamespaceQuotas, Permission, RequestContext, ServiceError};
+use crate::{AuditLog, NamespaceQuotas, Permission, RequestContext, ServiceError};
 
 /// A page of users ends once it has this size.
 const USER_PAGE_BYTES: usize = 2 << 20;
@@ -41,6 +41,7 @@ pub struct BackupHandler {
     pub(crate) namespace_quota: Arc<NamespaceQuotas>,
     pub(crate) topology: Arc<Topology>,
     pub(crate) tier: Arc<Tier>,
+    pub(crate) audit: Arc<AuditLog>,
     pub(crate) proposed_tails: ProposedTails,
 }
 
@@ -74,7 +75,10 @@ impl BackupHandler {
         context: &RequestContext,
         request: v1::ExportUsersRequest,
     ) -> Result<v1::ExportUsersResponse, ServiceError> {
-        self.admission.ensure_member(context, Permission::Admin)?;
+        self.admission.ensure_member(context, Permission::BACKUP)?;
+        self.audit
+            .record_hourly(context, "backup.export_users", String::new())
+            .await?;
         // A stale copy of the catalog could put a revoked key into the backup.
         self.control.catch_up().await?;
         let access = self.control.view().access();
@@ -112,7 +116,8 @@ impl BackupHandler {
         context: &RequestContext,
         request: v1::RecordBackupRequest,
     ) -> Result<v1::RecordBackupResponse, ServiceError> {
-        self.admission.ensure_accepting_changes(context, Permission::OPERATE)?;
+        let permission = context.either(Permission::OPERATE, Permission::BACKUP);
+        self.admission.ensure_accepting_changes(context, permission)?;
         let backup = request
             .backup
             .ok_or_else(|| bad_request("the request has no `backup`"))?;

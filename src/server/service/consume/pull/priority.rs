@@ -43,7 +43,7 @@ impl ConsumerHandler {
             .directory
             .consumer(&spec.namespace, &spec.stream, &spec.name)
             .await?;
-        context.require_consumer(&spec.namespace, &spec.stream, resolved.filters())?;
+        context.require_consumer(&spec.namespace, &spec.stream, resolved.target())?;
         if resolved.is_standby {
             return Ok(None);
         }
@@ -54,12 +54,13 @@ impl ConsumerHandler {
     /// Ends a consumer's current pin, if it has one.
     pub async fn unpin(&self, context: &RequestContext, spec: &v1::ConsumerSpec) -> Result<(), ServiceError> {
         let permission = Permission::stream(v1::Action::Manage, &spec.namespace, &spec.stream);
-        self.admission.ensure_accepting_changes(context, permission)?;
+        self.admission
+            .ensure_accepting_changes(context, context.before_lookup(permission, &spec.name))?;
         let resolved = self
             .directory
             .consumer(&spec.namespace, &spec.stream, &spec.name)
             .await?;
-        context.require_manage(&resolved.stream, resolved.filters())?;
+        context.require_manage_consumer(&resolved.stream, resolved.target())?;
         self.directory.check_active(&resolved)?;
         // The release names the pin, so that a retry cannot end the next client's pin.
         let current = request_pin(&self.broker, &resolved, pb::PinRequest::default(), Duration::ZERO).await?;

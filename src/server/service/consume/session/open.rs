@@ -21,7 +21,7 @@ pub(super) async fn open(
     let Some(In::Open(open)) = first.ok_or(End::Disconnected)?.frame else {
         return Err(no_open("a session's first frame must be `open`"));
     };
-    context.require(context.consumer_lookup(&open.namespace, &open.stream))?;
+    context.require(context.consumer_lookup(&open.namespace, &open.stream, &open.consumer))?;
     if open.client.len() > CLIENT_NAME_BYTES_MAX {
         let what = format!(
             "`client` has {} bytes; at most {CLIENT_NAME_BYTES_MAX} are allowed",
