@@ -1,6 +1,7 @@
 //! Coalesces concurrent small calls into shared requests.
 //!
-//! Calls that arrive while the window of requests is full are queued and sent together in the next request.
+//! A call joins the request that is about to be sent, if there is one. Calls that arrive while the window of requests is
+//! full are queued and sent together in the next request.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -49,10 +50,21 @@ struct QueuedCall<Q, A> {
 
 struct Calls<Q, A> {
     waiting: VecDeque<QueuedCall<Q, A>>,
+    /// The number of sending tasks.
     in_flight: usize,
+    /// The number of sending tasks that have not yet taken the calls of their next request.
+    collecting: usize,
+    /// The number of callers that have just received a result, and will probably call again.
+    returning: usize,
 }
 
 impl<Q, A> Calls<Q, A> {
+    /// Returns `true` if a request that is about to be sent will take all queued calls.
+    fn fit_next_request(&self, (calls_max, bytes_max): (usize, usize)) -> bool {
+        let bytes = || self.waiting.iter().map(|call| call.bytes).sum::<usize>();
+        self.collecting > 0 && self.waiting.len() <= calls_max && bytes() <= bytes_max
+    }
+
     /// Drops cancelled calls from the front of the queue. Otherwise they would pile up during an outage and be sent
     /// afterwards.
     fn drop_cancelled(&mut self) {
@@ -66,6 +78,7 @@ impl<Q, A> Calls<Q, A> {
     fn try_reserve_slot(&mut self, is_wanted: impl FnOnce(&Self) -> bool) -> bool {
         let may_send = self.in_flight < IN_FLIGHT_MAX && is_wanted(self);
         self.in_flight += usize::from(may_send);
+        self.collecting += usize::from(may_send);
         may_send
     }
 }
@@ -89,6 +102,8 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
         let none = Calls {
             waiting: VecDeque::new(),
             in_flight: 0,
+            collecting: 0,
+            returning: 0,
         };
         Self {
             calls: Arc::new(Mutex::new(none)),
@@ -117,7 +132,8 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
                 since,
                 reply,
             });
-            calls.try_reserve_slot(|calls| calls.in_flight < self.kind.window())
+            calls.returning = calls.returning.saturating_sub(1);
+            calls.try_reserve_slot(|calls| calls.in_flight < self.kind.window() && !calls.fit_next_request(self.limits))
         };
         let lost = |_| ClientError::bad_response("the request returned no result for this call");
         if !may_send {
@@ -132,12 +148,11 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
         }
         let (calls, limits) = (self.calls.clone(), self.limits);
         tokio::spawn(async move {
-            let mut expected = 1;
             loop {
                 // Let callers that immediately make another call join the next request.
                 for _ in 0..YIELDS_MAX {
                     tokio::task::yield_now().await;
-                    if calls.lock().waiting.len() >= expected {
+                    if calls.lock().returning == 0 {
                         break;
                     }
                 }
@@ -145,7 +160,11 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
                     return;
                 };
                 let results = Box::pin(send(batch)).await;
-                expected = calls.lock().waiting.len() + replies.len();
+                {
+                    let mut calls = calls.lock();
+                    calls.collecting += 1;
+                    calls.returning += replies.len();
+                }
                 for (reply, result) in replies.into_iter().zip(results) {
                     let _ = reply.send(result);
                 }
@@ -163,6 +182,8 @@ fn next_batch<Q, A>(
     (calls_max, bytes_max): (usize, usize),
 ) -> Option<(Vec<Q>, Replies<A>)> {
     let mut calls = calls.lock();
+    calls.collecting -= 1;
+    calls.returning = 0;
     let (mut together, mut bytes) = (Vec::new(), 0);
     calls.drop_cancelled();
     while let Some(first) = calls.waiting.front() {
@@ -237,6 +258,35 @@ mod tests {
             started.elapsed()
         };
         assert_eq!(join_all((0..6).map(write)).await, [ROUND; 6]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn callers_that_receive_their_results_together_share_their_next_request() {
+        let coalescer = Arc::new(Coalescer::new(CallKind::Write, 100, 100));
+        let sent = Arc::new(Mutex::new(Vec::new()));
+        let (start, round) = (Instant::now(), Duration::from_millis(20));
+        let caller = |number: u32| {
+            let (coalescer, sent) = (coalescer.clone(), sent.clone());
+            tokio::spawn(async move {
+                tokio::time::sleep(Duration::from_millis(number.into())).await;
+                for rounds in 1..=2 {
+                    let sent = sent.clone();
+                    let send = move |numbers: Vec<u32>| {
+                        sent.lock().push(numbers.len());
+                        tokio::time::sleep_until(start + round * rounds).map(|()| numbers.into_iter().map(Ok).collect())
+                    };
+                    coalescer.call(number, 1, send).await.expect("the call succeeds");
+                    // The callers return at slightly different times.
+                    for _ in 0..number {
+                        tokio::task::yield_now().await;
+                    }
+                }
+            })
+        };
+        for result in join_all((0..5).map(caller)).await {
+            result.expect("the caller succeeds");
+        }
+        assert_eq!(*sent.lock(), [1, 1, 1, 1, 1, 5]);
     }
 
     #[tokio::test(start_paused = true)]
