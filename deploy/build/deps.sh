@@ -197,6 +197,8 @@ for task in $tasks; do
     console)
         need chromium
         need chromedriver chromium-driver
+        # Otherwise apt would choose MariaDB's client.
+        has glewlwyd || packages+=(glewlwyd dbconfig-sqlite3)
         ;;
     nats)
         need nats-server
@@ -285,14 +287,23 @@ install_packages() {
         trap 'as_root rm -f /usr/sbin/policy-rc.d' EXIT
         printf '#!/bin/sh\nexit 101\n' | as_root install -m 755 /dev/stdin "$policy"
     fi
+    # By default, Glewlwyd creates a system user and a database. Without a configuration file, it copies one from
+    # /usr/share/doc, which minimal images omit.
+    if [[ " ${packages[*]} " == *' glewlwyd '* ]]; then
+        echo 'glewlwyd glewlwyd/config_type select No configuration' | as_root debconf-set-selections
+        [[ -e /etc/glewlwyd/glewlwyd.conf ]] || as_root install -D -m 644 /dev/null /etc/glewlwyd/glewlwyd.conf
+    fi
     if ! apt_install 2>/dev/null; then
         apt_get update
         apt_install
     fi
-    # The tests start their own Prometheus, so the system's must not start at the next boot either.
-    if [[ " ${packages[*]} " == *' prometheus '* ]] && has systemctl; then
-        as_root systemctl --quiet --no-reload disable prometheus.service
-    fi
+    # The tests start their own servers, so the system's must not start at the next boot either.
+    local service
+    for service in glewlwyd prometheus; do
+        if [[ " ${packages[*]} " == *" $service "* ]] && has systemctl; then
+            as_root systemctl --quiet --no-reload disable "$service.service"
+        fi
+    done
 }
 
 if ((${#packages[@]})); then

@@ -9,6 +9,7 @@ use mainstem_protocol::text::Pem;
 use super::api_key;
 use super::context::{self, Context};
 use super::failure::Failure;
+use super::login::Login;
 use super::output::shell_word;
 use super::units;
 use crate::client::{ApiKey, Client, ClientConfig, DEFAULT_ADDRESS, TlsConfig};
@@ -211,6 +212,22 @@ impl Credential {
     }
 }
 
+/// The cluster and the context of `mainstem login`.
+pub(super) struct LoginTarget {
+    /// It sends no key or token.
+    pub client: Client,
+    pub login: Login,
+    /// An environment variable whose credential later commands would use instead.
+    pub overriding_variable: Option<&'static str>,
+    is_insecure: bool,
+}
+
+impl LoginTarget {
+    pub fn with_token_file(&self, path: &Path) -> Result<Client, Failure> {
+        Credential::TokenFile(path.to_owned()).add_to(&self.client, self.is_insecure)
+    }
+}
+
 /// Returns the admin key that the node in `MAINSTEM_DATA_DIR` has generated. The container image sets that variable.
 fn generated_key() -> Result<Option<ApiKey>, Failure> {
     let file = env("MAINSTEM_DATA_DIR").map(|dir| Path::new(&dir).join("admin.key"));
@@ -280,10 +297,53 @@ impl Connect {
         connect.open()
     }
 
-    fn open(&self) -> Result<Client, Failure> {
-        let (mut config, context) = self.config(env)?;
-        config.tls = self.tls(&context)?;
-        let is_local = config.addresses.iter().all(|address| is_loopback_address(address));
+    /// Returns the login of the selected context.
+    pub(super) fn login(&self, globals: &Globals) -> Result<Login, Failure> {
+        let (_, context) = self.merged_with(globals).config(env)?;
+        context.login.ok_or_else(|| {
+            Failure::usage("a login belongs to a context, and no context is selected for these servers")
+                .hint("create one with `mainstem context add NAME --server HOST:PORT --use`, or pass --context NAME")
+        })
+    }
+
+    /// Returns the cluster to log in to. Fails if the token could not be used afterwards.
+    pub(super) fn login_target(&self, globals: &Globals) -> Result<LoginTarget, Failure> {
+        let (login, connect) = (self.login(globals)?, self.merged_with(globals));
+        if connect.key_file.is_some() || connect.token_file.is_some() || connect.cluster.is_some() {
+            return Err(Failure::usage(
+                "a login cannot use --key-file, --token-file or --cluster",
+            ));
+        }
+        let (config, context) = connect.config(env)?;
+        // Otherwise a logout would silently select the key, which may have more rights.
+        if context.key.is_some() {
+            return Err(Failure::usage("the context has an API key")
+                .hint("create another for the login, with `mainstem context add NAME --server HOST:PORT --use`"));
+        }
+        let is_insecure = connect.is_insecure(&context)?;
+        let has_tls = connect.tls_ca.is_some() || connect.tls_cert.is_some() || context.tls.is_some();
+        let is_private = |address: &String| address.starts_with("https://") || is_loopback_address(address);
+        if !is_insecure && !has_tls && connect.tls_server_name.is_none() && !config.addresses.iter().all(is_private) {
+            return Err(
+                Failure::usage("a login needs TLS, because others on the network could read the token").hint(
+                    "give the context --tls-ca FILE or https:// addresses, or --insecure-key if you trust the network",
+                ),
+            );
+        }
+        Ok(LoginTarget {
+            client: connect.without_credential(config, &context)?,
+            login,
+            overriding_variable: CREDENTIAL_VARIABLES.into_iter().find(|name| env(name).is_some()),
+            is_insecure,
+        })
+    }
+
+    fn is_insecure(&self, context: &Context) -> Result<bool, Failure> {
+        Ok(self.insecure_key || context.insecure_key || insecure_key_from_env()?)
+    }
+
+    fn without_credential(&self, mut config: ClientConfig, context: &Context) -> Result<Client, Failure> {
+        config.tls = self.tls(context)?;
         let mut client = Client::new(config)?;
         // A long-running command must use renewed certificates.
         let files = context.tls.clone().unwrap_or_default();
@@ -293,9 +353,15 @@ impl Connect {
         if let (Some(cert), Some(key)) = (self.tls_cert.clone().or(files.cert), self.tls_key.clone().or(files.key)) {
             client = client.with_identity_files(cert, key)?;
         }
+        Ok(client)
+    }
+
+    fn open(&self) -> Result<Client, Failure> {
+        let (config, context) = self.config(env)?;
+        let is_local = config.addresses.iter().all(|address| is_loopback_address(address));
+        let mut client = self.without_credential(config, &context)?;
         if let Some(credential) = self.credential(&context, is_local)? {
-            let is_insecure = self.insecure_key || context.insecure_key || insecure_key_from_env()?;
-            client = credential.add_to(&client, is_insecure)?;
+            client = credential.add_to(&client, self.is_insecure(&context)?)?;
         }
         FIRST_CLIENT.get_or_init(|| client.clone());
         let names_a_cluster = context.tls.is_some() || context.servers.iter().any(|server| server != DEFAULT_ADDRESS);
@@ -313,11 +379,15 @@ impl Connect {
             (None, Some(file)) => return Ok(Some(Credential::TokenFile(file.clone()))),
             (None, None) => {}
         }
-        // Like its addresses, the key of an explicitly requested context takes precedence over the environment.
-        if (self.context.is_none() || context.key.is_none())
+        let login = context.login.as_ref().filter(|login| login.exists());
+        // Like its addresses, the credential of an explicitly requested context takes precedence over the environment.
+        if (self.context.is_none() || (context.key.is_none() && login.is_none()))
             && let Some(credential) = Credential::from_env()?
         {
             return Ok(Some(credential));
+        }
+        if let (None, Some(login)) = (&context.key, login) {
+            return Ok(Some(Credential::TokenFile(login.token_file()?)));
         }
         if context.key.is_none() && is_local {
             return Ok(generated_key()?.map(Credential::Key));
@@ -395,7 +465,7 @@ impl Connect {
         connect
     }
 
-    /// Returns the client's settings without TLS, and the context. The context has a key only if that key is meant
+    /// Returns the client's settings without TLS, and the context. The context has a key or a login only if it is meant
     /// for the servers.
     fn config(&self, env: impl Fn(&str) -> Option<String>) -> Result<(ClientConfig, Context), Failure> {
         for (name, flag) in [
@@ -438,7 +508,7 @@ impl Connect {
         // A context's credentials are meant for its own servers. They are used for other servers only if the user
         // named the context with `--context`.
         if self.context.is_none() && !addresses.iter().all(|a| context.has_server(a)) {
-            (context.tls, context.key, context.insecure_key) = (None, None, false);
+            (context.tls, context.key, context.login, context.insecure_key) = (None, None, None, false);
         }
         let mut config = ClientConfig::new(addresses.iter().map(|a| a.trim()).filter(|a| !a.is_empty()));
         config.namespace = self

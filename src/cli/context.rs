@@ -12,6 +12,7 @@ use super::api_key;
 use super::confirm::confirm;
 use super::connect::{Globals, env};
 use super::failure::{Exit, Failure};
+use super::login::Login;
 use super::output::{self, Format, FormatArg};
 use crate::client::ApiKey;
 
@@ -33,6 +34,9 @@ pub(super) struct Context {
     pub(super) insecure_key: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) tls: Option<Tls>,
+    /// Set for a saved context. The tokens are in files of their own, because commands renew them.
+    #[serde(skip)]
+    pub(super) login: Option<Login>,
 }
 
 fn deserialize_key<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<ApiKey>, D::Error> {
@@ -83,7 +87,7 @@ pub struct ContextArgs {
 
 #[derive(Debug, Subcommand)]
 enum ContextCommand {
-    /// Create or replace a context
+    /// Create or replace a context; replacing it ends its login
     Add {
         /// Context name: letters, digits, `-`, `_` and `.`
         name: String,
@@ -210,7 +214,7 @@ fn load_in(home: &Path, name: &str) -> Result<Context, Failure> {
             "`mainstem context ls` lists the contexts; `mainstem context add NAME --server HOST:PORT` creates one",
         )
     })?;
-    toml::from_str(&text).map_err(|e: toml::de::Error| {
+    let mut context: Context = toml::from_str(&text).map_err(|e: toml::de::Error| {
         // Give only the line number, because the full error quotes the line, which may hold the key.
         let before = e.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         Failure::usage(format!(
@@ -219,7 +223,9 @@ fn load_in(home: &Path, name: &str) -> Result<Context, Failure> {
             before.matches('\n').count() + 1,
             e.message().trim()
         ))
-    })
+    })?;
+    context.login = Some(Login::new(home, name));
+    Ok(context)
 }
 
 fn names_in(home: &Path) -> Result<Vec<String>, Failure> {
@@ -242,7 +248,7 @@ fn write(path: &Path, text: &str) -> Result<(), Failure> {
     replace(path, |new| std::fs::write(new, text))
 }
 
-fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> Result<(), Failure> {
+pub(super) fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> Result<(), Failure> {
     let folder = path.parent().expect("the path has a parent directory");
     let put = || {
         std::fs::create_dir_all(folder)?;
@@ -364,14 +370,19 @@ impl ContextArgs {
                     key: key_file.as_deref().map(api_key::read).transpose()?,
                     insecure_key,
                     tls,
+                    login: None,
                 };
                 // Reject malformed addresses now rather than at first use.
                 crate::client::ClientConfig::new(context.servers.clone()).check()?;
                 let path = path_of(home, &name)?;
+                if context.key.is_none() {
+                    confirm_dropping_key(home, &name, yes, "Replace")?;
+                }
+                // The token of an earlier login must not reach other servers.
+                Login::new(home, &name).remove()?;
                 if context.key.is_some() {
                     replace(&path, |new| api_key::create_private(new, context.to_toml()))?;
                 } else {
-                    confirm_dropping_key(home, &name, yes, "Replace")?;
                     write(&path, &context.to_toml())?;
                 }
                 output::status(format!("saved context {name} to {}", path.display()));
@@ -405,7 +416,9 @@ impl ContextArgs {
                     }
                 })?;
                 confirm_dropping_key(home, &name, yes, "Remove")?;
-                std::fs::remove_file(path_of(home, &name)?)?;
+                let path = path_of(home, &name)?;
+                Login::new(home, &name).remove()?;
+                std::fs::remove_file(path)?;
                 if current_in(home)?.as_deref() == Some(name.as_str()) {
                     set_current(home, "")?;
                 }
@@ -540,6 +553,19 @@ mod tests {
             assert_eq!(run(home, bad).unwrap_err().exit, Exit::Usage, "{bad}");
         }
         assert_eq!(names_in(home).unwrap(), ["one"]);
+    }
+
+    #[test]
+    fn login_ends_when_its_context_is_replaced_or_removed() {
+        let home = tempfile::tempdir().unwrap();
+        let (home, folder) = (home.path(), home.path().join("logins/one"));
+        run(home, "add one -s a:1").unwrap();
+        for change in ["add one -s b:2", "rm one"] {
+            write(&folder.join("token"), "token").unwrap();
+            assert!(load_in(home, "one").unwrap().login.unwrap().exists());
+            run(home, change).unwrap();
+            assert!(!folder.exists(), "{change}");
+        }
     }
 
     #[test]

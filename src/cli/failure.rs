@@ -283,12 +283,15 @@ fn hint(e: &ClientError) -> Option<String> {
         }
         "DISK_LOW" => "free disk space on the node, or purge streams; reads are not affected",
         reason::AUTHENTICATION_REQUIRED => {
-            "pass an API key with --key-file FILE, MAINSTEM_KEY or MAINSTEM_KEY_FILE. A context's key is used only for \
-             the context's own servers, or with --context NAME"
+            "run `mainstem login`, or pass an API key with --key-file FILE, MAINSTEM_KEY or MAINSTEM_KEY_FILE. A context's \
+             key or login is used only for the context's own servers, or with --context NAME"
         }
-        reason::TOKEN_EXPIRED => "write a new token to the token file; --connect-for waits for that",
+        reason::TOKEN_EXPIRED => {
+            "run `mainstem login`, or write a new token to the token file; --connect-for waits for that"
+        }
         reason::BAD_CREDENTIAL if e.message.starts_with("the token") || e.message.starts_with("the groups") => {
-            "`mainstem issuer info NAME` shows an administrator which tokens are accepted"
+            "`mainstem issuer info NAME` shows an administrator which tokens are accepted; `mainstem login` replaces the \
+             token of a login"
         }
         reason::BAD_CREDENTIAL => {
             "the key comes from --key-file, MAINSTEM_KEY, MAINSTEM_KEY_FILE or the context, in that order; an \

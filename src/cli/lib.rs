@@ -31,6 +31,7 @@ mod info;
 mod input;
 mod kv;
 mod lock;
+mod login;
 mod man;
 mod markdown;
 mod mirror;
@@ -105,6 +106,8 @@ pub enum Command {
     Role(access::RoleArgs),
     /// Register the providers whose tokens select users
     Issuer(access::IssuerArgs),
+    Login(login::LoginArgs),
+    Logout(login::LogoutArgs),
     /// Allow a user or role to perform actions on streams
     Grant(access::GrantArgs),
     /// Remove a grant and end the sessions that need it; exits with 10 if a node does not confirm the change
@@ -186,6 +189,7 @@ fn execute(command: Command, globals: &Globals, mut tree: clap::Command) -> Resu
         Command::HelpMarkdown => output::data(markdown::reference(&mut tree).as_bytes()),
         Command::HelpMan { directory } => man::write_pages(tree, &directory),
         Command::Context(args) => args.run(globals),
+        Command::Logout(args) => args.run(globals),
         Command::Deploy(args) => args.run(),
         Command::Certs(args) => args.run(),
         Command::Stream(args) => block_on(args.run(globals)),
@@ -212,6 +216,7 @@ fn execute(command: Command, globals: &Globals, mut tree: clap::Command) -> Resu
         Command::User(args) => block_on(args.run(globals)),
         Command::Role(args) => block_on(args.run(globals)),
         Command::Issuer(args) => block_on(args.run(globals)),
+        Command::Login(args) => block_on(args.run(globals)),
         Command::Grant(args) => block_on(args.grant(globals)),
         Command::Revoke(args) => block_on(args.revoke(globals)),
         Command::Key(args) => block_on(args.run(globals)),

@@ -63,6 +63,10 @@ const SPAWNS: &[(&str, &str)] = &[
     ),
     ("src/client/testing.rs", "the fake server of the client's unit tests"),
     (
+        "src/cli/login/renewal.rs",
+        "one thread that renews the token of a login; it ends with the process, or after a logout",
+    ),
+    (
         "src/cli/bench/publish.rs",
         "one collector of latencies per publisher; it ends with its bounded channel and is joined",
     ),

@@ -111,7 +111,8 @@ struct SetArgs {
     /// must mean the same provider there
     #[arg(long, value_name = "CLUSTER", value_delimiter = ',')]
     carried_from: Option<Vec<String>>,
-    /// The ID of a public OAuth client at the provider, with which people sign in
+    /// The ID of a public OAuth client at the provider, with which people sign in. It is also accepted as an audience. The
+    /// client must allow the device flow, and the redirect URI CONSOLE_URL/login/NAME/callback
     #[arg(long, value_name = "ID")]
     client_id: Option<String>,
     /// The scopes that this client requests in addition to `openid`, separated by commas

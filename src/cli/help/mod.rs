@@ -23,7 +23,9 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Access control commands",
-        &["access", "user", "role", "grant", "revoke", "key", "issuer", "quota"],
+        &[
+            "login", "logout", "access", "user", "role", "grant", "revoke", "key", "issuer", "quota",
+        ],
     ),
     (
         "Other commands",

@@ -49,7 +49,7 @@ impl StreamAdmin {
         let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
         let create = pb::CreateStream {
             stream_id: stream_id.to_string(),
-            owners: self.local.view.owners_after(None, &spec, origin.actor.as_ref()),
+            owners: self.local.view.assign_owners(None, &spec, origin.actor.as_ref())?,
             spec: Some(spec),
             // A quarantined stream has the right properties: it accepts no publishes, it follows no other cluster,
             // and it cannot be promoted or detached.

@@ -19,6 +19,11 @@ pub enum AdminError {
          dedicated groups can be changed here. Select the writer with `--cluster {cluster}`"
     )]
     IsMirror { name: String, cluster: String },
+    #[error(
+        "a source, `republish` or repeating schedule runs with the rights of its creator's user, but this token has only \
+         the roles of its groups; use an API key, or have an administrator run `mainstem user edit USER --token {0}`"
+    )]
+    NoOwner(String),
     #[error("{0}")]
     Refused(MetaRejection),
     #[error(transparent)]
@@ -38,11 +43,18 @@ pub enum AdminError {
 }
 
 impl AdminError {
+    /// Returns the error for a caller that has roles but no user. `token_subject` is `ISSUER:SUBJECT`.
+    pub fn no_owner(token_subject: &str) -> Self {
+        let token_match = token_subject.replacen(':', ":sub=", 1);
+        Self::NoOwner(crate::wire::access::quote(&token_match).into_owned())
+    }
+
     pub fn reason(&self) -> Reason {
         match self {
             AdminError::Invalid(_) => reason::BAD_SPEC,
             AdminError::NotFound { .. } => reason::STREAM_NOT_FOUND,
             AdminError::IsMirror { .. } => reason::STREAM_IS_MIRROR,
+            AdminError::NoOwner(_) => reason::PERMISSION_DENIED,
             AdminError::Refused(refusal) => refusal.reason(),
             AdminError::Propose(e) => e.reason(),
             AdminError::NoQuorum(_) => reason::NO_QUORUM,

@@ -165,7 +165,11 @@ impl StreamAdmin {
         }
         let is_remembered = Feature::Declarations.is_active(view.feature_level());
         let declaration = is_remembered.then(|| pb::Declaration::of_stream(&requested, &spec));
-        let owners = view.owners_after(None, &spec, origin.actor.as_ref());
+        let owners = match current {
+            // The request only confirms the existing stream, which keeps its owners.
+            Some(_) => view.owners_after(None, &spec, origin.actor.as_ref()),
+            None => view.assign_owners(None, &spec, origin.actor.as_ref())?,
+        };
         let outcome = self
             .catalog
             .propose_as(
@@ -461,7 +465,7 @@ impl StreamAdmin {
             owners: self
                 .local
                 .view
-                .owners_after(Some(&current), &spec, origin.actor.as_ref()),
+                .assign_owners(Some(&current), &spec, origin.actor.as_ref())?,
             inherited: self.override_options(&current, paths),
             standby_change: self.defer_standby(&current, &mut spec, paths),
             namespace: namespace.to_owned(),

@@ -65,8 +65,8 @@ use crate::control::operations::Operations;
 use crate::control::upgrade::Upgrades;
 
 pub use self::access::{
-    AuthenticationFailure, Credentials, DenialCounts, Denials, NATS_CONFIG_KEY, Permission, RequestContext,
-    SESSION_LIFETIME, Subjects, is_inbox,
+    AuthenticationFailure, Credentials, DenialCounts, Denials, NATS_CONFIG_KEY, Permission, PersonSession,
+    RequestContext, SESSION_LIFETIME, Subjects, is_inbox,
 };
 pub use self::admin::access::AccessHandler;
 pub use self::admin::backup::BackupHandler;
@@ -101,6 +101,7 @@ pub use self::topology::NodeInfo;
 pub use self::truncate::{VALUE_BYTES, truncate_message};
 pub use crate::broker::read::reader::Codecs;
 pub use crate::control::view::{RemoteStream, StreamView};
+pub use mainstem_oauth::{Attempt as LoginAttempt, OAuthError};
 
 /// The rules by which a shard is backed up and restored. They perform no I/O themselves, so tests can run them against the
 /// state machines.

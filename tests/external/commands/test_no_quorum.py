@@ -134,7 +134,7 @@ RESPOND_LOCALLY = {
 # These use no cluster, read another system or a backup first, or report the outage as their output.
 EXEMPT = ("dev", "server", "rescue", "extract", "deploy", "certs", "completions", "context", "key generate", "import")
 EXEMPT += ("backup ls", "backup verify", "backup restore", "backup prune", "backup forget", "cluster events")
-EXEMPT += ("cluster recover",)
+EXEMPT += ("cluster recover", "login", "logout")
 COMMANDS = NEED_A_QUORUM | RESPOND_LOCALLY
 
 

@@ -32,7 +32,7 @@ def test_client_only_binary_does_not_depend_on_the_server(target: str) -> None:
     selection = ["--package=mainstem-cli", f"--target={target}", "--edges=normal,build"]
     crates = {line.split()[0] for line in output("cargo", "tree", "--locked", "--prefix=none", *selection).splitlines()}
     own = {crate.removeprefix("mainstem-") for crate in crates if crate.startswith("mainstem")}
-    assert own == {"backup", "cli", "client", "import", "objects", "protocol", "tls"}
+    assert own == {"backup", "cli", "client", "import", "oauth", "objects", "protocol", "tls"}
     assert not [crate for crate in crates if re.search("rocksdb|jemalloc|openraft|bindgen|cmake|cxx", crate)]
 
 

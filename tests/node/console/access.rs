@@ -50,6 +50,7 @@ async fn call(web: &Web, route: &Route, query: &str) -> Reply {
         ("{consumer}", "secret-consumer"),
         ("{shard}", "0"),
         ("{sequence}", "1"),
+        ("{issuer}", "sso"),
     ];
     let path = values
         .iter()

@@ -55,6 +55,7 @@ async fn text_from_users_stays_text() {
         let path = route.path.replace("{namespace}", "default").replace("{stream}", "KV_b");
         let path = path
             .replace("{consumer}", "c")
+            .replace("{issuer}", "sso")
             .replace("{shard}", "0")
             .replace("{sequence}", "1");
         let form = ["subject", "payload", "headers", "key", "id", "next"].map(|name| (name, MARKUP));

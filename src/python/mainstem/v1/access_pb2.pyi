@@ -205,7 +205,7 @@ class WhoAmIRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class WhoAmIResponse(_message.Message):
-    __slots__ = ("user", "credential_id", "roles", "grants", "mode", "expires_us", "quota", "token_subject")
+    __slots__ = ("user", "credential_id", "roles", "grants", "mode", "expires_us", "quota", "token_subject", "login_issuers")
     USER_FIELD_NUMBER: _ClassVar[int]
     CREDENTIAL_ID_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
@@ -214,6 +214,7 @@ class WhoAmIResponse(_message.Message):
     EXPIRES_US_FIELD_NUMBER: _ClassVar[int]
     QUOTA_FIELD_NUMBER: _ClassVar[int]
     TOKEN_SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    LOGIN_ISSUERS_FIELD_NUMBER: _ClassVar[int]
     user: str
     credential_id: str
     roles: _containers.RepeatedScalarFieldContainer[str]
@@ -222,7 +223,8 @@ class WhoAmIResponse(_message.Message):
     expires_us: int
     quota: UserQuota
     token_subject: str
-    def __init__(self, user: _Optional[str] = ..., credential_id: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., mode: _Optional[_Union[AccessMode, str]] = ..., expires_us: _Optional[int] = ..., quota: _Optional[_Union[UserQuota, _Mapping]] = ..., token_subject: _Optional[str] = ...) -> None: ...
+    login_issuers: _containers.RepeatedCompositeFieldContainer[Issuer]
+    def __init__(self, user: _Optional[str] = ..., credential_id: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., mode: _Optional[_Union[AccessMode, str]] = ..., expires_us: _Optional[int] = ..., quota: _Optional[_Union[UserQuota, _Mapping]] = ..., token_subject: _Optional[str] = ..., login_issuers: _Optional[_Iterable[_Union[Issuer, _Mapping]]] = ...) -> None: ...
 
 class RenewSessionsRequest(_message.Message):
     __slots__ = ("renewal_id",)

@@ -6,6 +6,7 @@
 use mainstem_protocol::feature::Feature;
 
 use super::{StreamView, View};
+use crate::AdminError;
 use crate::machine::meta::{AccessView, Resource, Route};
 use crate::model::access::{ANONYMOUS, split_user_name};
 use crate::model::subject::Filter;
@@ -142,6 +143,25 @@ impl View {
         republisher.unwrap_or_default().clone_into(&mut owners.republish);
         let had_owners = current.is_some_and(|current| current.owners.is_some());
         (had_owners || owners != pb::Owners::default()).then_some(owners)
+    }
+
+    /// Like [`owners_after`](Self::owners_after), but fails if `actor` would own a setting although it has no user. A closed
+    /// cluster would pause that setting.
+    pub fn assign_owners(
+        &self,
+        current: Option<&StreamView>,
+        spec: &v1::StreamSpec,
+        actor: Option<&pb::Actor>,
+    ) -> Result<Option<pb::Owners>, AdminError> {
+        let owners = self.owners_after(current, spec, actor);
+        // A token that selects roles matches no credential.
+        if let Some(actor) = actor.filter(|actor| !actor.token_subject.is_empty() && actor.credential_id.is_empty())
+            && let Some(owners) = &owners
+            && (owners.republish == actor.user || owners.sources.iter().any(|owner| owner.user == actor.user))
+        {
+            return Err(AdminError::no_owner(&actor.token_subject));
+        }
+        Ok(owners)
     }
 
     /// Returns the owners of a restored stream. Each of the `former` owners keeps its setting, also among the disabled

@@ -2,7 +2,7 @@
 //!
 //! Shards can only be read forwards. To list the newest messages first, each shard is read in windows that move towards
 //! its start. A window grows while it contains few messages, and shrinks if it contains more than one read returns. The
-//! shards are merged by append time.
+//! shards are merged by append time. The link to the next page holds each shard's position.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};

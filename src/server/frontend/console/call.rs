@@ -3,6 +3,7 @@
 use std::str::FromStr;
 use std::sync::Arc;
 
+use axum::http::HeaderMap;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use mainstem_protocol::payloads::{MessageType, TYPE_KEY};
 
@@ -35,6 +36,7 @@ pub(super) struct Call {
     pub cookie: SessionCookie,
     pub has_session: bool,
     pub path: String,
+    pub headers: HeaderMap,
     /// The values of the placeholders in the route's path.
     pub params: Fields,
     pub query: Fields,
@@ -56,6 +58,13 @@ impl Call {
     pub fn payload_type(&self, stream: &v1::StreamSpec) -> Option<MessageType> {
         let set = self.console.settings.descriptor_set.as_ref()?;
         set.message_type(stream.metadata.get(TYPE_KEY)?).ok()
+    }
+
+    /// Tells the audit log that the caller was shown the messages at these shards and sequences. A search without a match
+    /// counts too, because it reveals that a text is absent.
+    pub fn audit_read(&self, action: &'static str, stream: &v1::StreamSpec, shown: Vec<(u32, u64)>) {
+        let target = format!("{}/{}", stream.namespace, stream.name);
+        self.service().audit.count_read(&self.context, action, &target, &shown);
     }
 
     pub fn has_form(&self) -> bool {

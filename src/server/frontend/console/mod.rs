@@ -1,13 +1,24 @@
 //! The web console, and the other HTTP routes of the client listener.
 //!
-//! The console has no rights of its own. It authenticates each request like a gRPC call, and passes the resulting
-//! context to [`Service`]. Pages are rendered on the server. A script reloads the current page every two seconds with
-//! the parameter `live=1`, and merges the response into the document.
+//! The console has no rights of its own. A request takes four steps:
+//!
+//! 1. `guard` rejects a foreign `Host` or `Origin`.
+//! 2. [`Service::authenticate`] turns the key, token, session cookie or certificate into a context.
+//! 3. The handler from [`ROUTES`] calls [`Service`] with that context. It makes no access decisions, except to hide links
+//!    that would be denied.
+//! 4. maud templates render the page and escape every value. The Content Security Policy forbids inline scripts and styles.
+//!
+//! The tests walk [`ROUTES`], so they call each new route without rights and from another site.
+//!
+//! A script reloads the current page every two seconds with the parameter `live=1`, and merges the response into the
+//! document. It pairs elements by `id` or `data-key`, never moves the focused element, and skips elements marked
+//! `data-fixed`. Handlers put expensive content, such as messages and dead letters, in those elements and omit it from updates.
 
 mod browse;
 mod call;
 pub(crate) mod guard;
 mod pages;
+mod provider_login;
 mod routes;
 mod session;
 mod view;
@@ -228,6 +239,7 @@ async fn respond(
         cookie,
         has_session: token.is_some(),
         path: head.uri.path().to_owned(),
+        headers: head.headers,
         params,
         query,
         form,

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 
 use super::call::{Call, Outcome, Reply};
 use super::pages::edit;
-use super::{pages, session};
+use super::{pages, provider_login, session};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verb {
@@ -18,7 +18,7 @@ pub enum Verb {
 /// The callers that can reach a route's handler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Audience {
-    /// Anyone. The response contains nothing about the cluster.
+    /// Anyone. The response contains nothing about the cluster, except the issuers at which people log in.
     Public,
     /// Anyone who may connect to the cluster. The service decides what the page shows.
     User,
@@ -85,6 +85,8 @@ pub static ROUTES: &[Route] = routes! {
     Get "/access" User => pages::access::show;
     Get "/login" Public => session::login_form;
     Post "/login" Public => session::login;
+    Post "/login/{issuer}" Public => provider_login::start;
+    Get "/login/{issuer}/callback" Public => provider_login::finish;
     Post "/logout" Public => session::logout;
     Get "/assets/console.css" Public => stylesheet;
     Get "/assets/console.js" Public => script;

@@ -1,4 +1,9 @@
 //! Separates the requests of the HTTP API, the console and scrapers from gRPC requests.
+//!
+//! The gRPC services accept any content type, so a web page could call them with a plain form. They therefore receive only
+//! HTTP/2 requests, and a request with a browser's `Origin` or `Sec-Fetch-Site` only if its content type is
+//! `application/grpc`. A gRPC-Web proxy sends such requests. Another site cannot, because the node rejects its CORS
+//! preflights, and browsers use HTTP/2 only with TLS.
 
 use std::task::{Context, Poll};
 

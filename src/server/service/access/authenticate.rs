@@ -27,7 +27,7 @@ use super::failures::CredentialError;
 use super::passwords::PasswordVerifier;
 use super::rights::{key_hash, not_ready};
 use super::session_token::{SESSION_LIFETIME, SessionToken};
-use super::token::Bearer;
+use super::token::{Bearer, session};
 use super::{Credentials, Denials, Gate, Permission, RequestContext};
 use crate::base::{ForwardedCaller, Principal, boxed, reason};
 use crate::control::Control;
@@ -125,6 +125,7 @@ impl Service {
                 identify_key(&*access()?, &key)
             }
             (_, Some(Authorization::Malformed(error)), _) => Err(CredentialError::Malformed(error)),
+            (_, _, Some(token)) if token.starts_with(session::PREFIX) => identify_person(&access()?, gate, token),
             (_, _, Some(token)) => identify_session(&*access()?, &gate.session_secret, token),
             (Principal::Certificate { subject, names }, ..) => match access() {
                 Ok(access) => identify_certificate(&access, std::iter::once(subject).chain(names), gate),
@@ -308,6 +309,12 @@ fn identify_session(access: &AccessView, secret: &[u8; 32], token: &str) -> Resu
         Some((user.name().to_owned().into(), identity))
     };
     verify().ok_or(CredentialError::InvalidSession)
+}
+
+fn identify_person(access: &Arc<AccessView>, gate: &Gate, text: &str) -> Result<Identified, CredentialError> {
+    let resumed = session::resume(&gate.session_secret, access, text, gate.clock.now_us());
+    let (token, selection) = resumed.ok_or(CredentialError::InvalidSession)?;
+    Ok((selection.user.clone().into(), Identity::Token(token, selection)))
 }
 
 fn identify_certificate<'a>(

@@ -19,7 +19,7 @@ pub struct Credentials<'a> {
     pub principal: &'a Principal,
     /// The value of the `authorization` header.
     pub authorization: Option<&'a [u8]>,
-    /// A token from [`Service::issue_session`](crate::Service::issue_session).
+    /// A token from [`Service::issue_session`](crate::Service::issue_session), or from a person's login.
     pub session: Option<&'a str>,
     pub peer: Option<IpAddr>,
 }

@@ -51,7 +51,8 @@ pub(super) use self::lockout::Failover;
 pub use self::permission::{Permission, Subjects};
 pub(super) use self::quota::{Rate, UserSession};
 pub use self::session_token::SESSION_LIFETIME;
-pub(super) use self::token::discover;
+pub use self::token::session::PersonSession;
+pub(super) use self::token::{discover, login_issuers};
 
 /// The state of access control that all requests of a node share.
 pub(super) struct Gate {

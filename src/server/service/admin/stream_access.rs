@@ -49,6 +49,7 @@ pub(super) fn redact(context: &RequestContext, namespace: &str, error: AdminErro
         AdminError::Invalid(_)
         | AdminError::NotFound { .. }
         | AdminError::IsMirror { .. }
+        | AdminError::NoOwner(_)
         | AdminError::Refused(_)
         | AdminError::Propose(_)
         | AdminError::NotReady(_)
@@ -163,7 +164,7 @@ impl StreamHandler {
         let origin = Origin::step_of(context.actor());
         let update = pb::UpdateStream {
             owners: Some(
-                view.owners_after(None, &stream.spec, origin.actor.as_ref())
+                view.assign_owners(None, &stream.spec, origin.actor.as_ref())?
                     .unwrap_or_default(),
             ),
             ..pb::UpdateStream::default()

@@ -2,6 +2,9 @@
 //!
 //! One task collects a snapshot every two seconds while there are viewers, so the load on the cluster does not depend
 //! on their number. Callers never get the snapshot itself, only an [`Overview`] that filters it by their permissions.
+//!
+//! Without viewers, it collects one every 30 seconds for the history. Each collection sends one report request to every
+//! node. The reports come from memory, so they need no read barrier, scan or quorum.
 
 mod series;
 mod snapshot;

@@ -1,4 +1,7 @@
 //! The recent history of rates and backlogs.
+//!
+//! Rates are computed from each shard's increase between two snapshots, never from a total. A shard that disappears from
+//! the reports and returns therefore does not look like a burst. A lower value is accepted only from a leader with a quorum.
 
 use std::time::{Duration, Instant};
 

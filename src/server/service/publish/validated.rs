@@ -13,6 +13,7 @@ use crate::broker::publish::ingest::work;
 use crate::broker::publish::schedule_owners::{has_repetitions, set_owners, with_owner_header};
 use crate::broker::publish::transform::{transform_batch, transform_expectation};
 use crate::broker::publish::validate::{BatchFault, Unvalidated, is_larger_than_stream};
+use crate::control::AdminError;
 use crate::control::view::StreamView;
 use crate::resolver::check_live;
 use crate::wire::{internal as pb, v1};
@@ -88,6 +89,9 @@ impl ValidatedBatch {
             && !context.is_system()
             && let Some(user) = broker.view().owner_for(context.user())
         {
+            if context.has_only_roles() {
+                return Err(other(AdminError::no_owner(context.token_subject())));
+            }
             set_owners(instructions, sent, |_| Some(user.to_owned()));
             let batch = with_owner_header(sent, instructions, &broker.view().schedule_owner(user));
             owned = Some(batch.map_err(Rejection::Transform)?);

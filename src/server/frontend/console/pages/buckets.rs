@@ -148,6 +148,7 @@ async fn values(call: &Call, selected: &Selected, prefix: &str) -> Result<(Vec<P
             }
         }
     }
+    call.audit_read("console.keys", spec, message::positions_of(&values));
     Ok((values, page.next))
 }
 

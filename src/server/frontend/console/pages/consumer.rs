@@ -166,6 +166,9 @@ async fn dead_letters(call: &Call, selected: &Selected) -> Result<Html, ServiceE
             "A message becomes a dead letter when a client rejects it, or when it reaches the delivery limit.";
         return card(html! {}, ui::empty(Icon::CHECK, "No dead letters", explanation, None));
     }
+    let shown = page.letters.iter().filter_map(|letter| letter.message.as_ref());
+    let shown = Vec::from_iter(shown.map(|stored| (stored.shard, stored.sequence)));
+    call.audit_read("console.dead_letters", selected.spec(), shown);
     let action = format!("{}/replay", call.path);
     let replay_all = html! {
         details.confirm {

@@ -148,7 +148,13 @@ async fn get(call: &Call, selected: &Selected) -> Result<(v1::StoredMessage, Byt
         consistency: selected.consistency().into(),
     };
     let (response, memory) = call.service().read.get(&call.context, request).await?;
-    Ok((response.message.unwrap_or_default(), memory))
+    let stored = response.message.unwrap_or_default();
+    call.audit_read(
+        "console.messages",
+        selected.spec(),
+        vec![(stored.shard, stored.sequence)],
+    );
+    Ok((stored, memory))
 }
 
 pub async fn show(call: &Call) -> Outcome {

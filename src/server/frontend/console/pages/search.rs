@@ -1,7 +1,7 @@
 //! The message browser's search: its form, its parameters and its progress.
 //!
 //! Each request runs one short step of a search. The URL of the next step holds all state, so a search is cancelled by
-//! not requesting that URL.
+//! not requesting that URL, and needs no cleanup. A step ends after about a second, or a tenth of the search limit.
 
 use maud::{Html, html};
 
@@ -10,6 +10,7 @@ use super::super::browse::{Found, PAGE_MESSAGES, Position, Search};
 use super::super::call::{Call, url};
 use super::super::view::format;
 use super::super::view::list::pager;
+use super::super::view::message::positions_of;
 use super::super::view::ui::Icon;
 use super::position;
 use super::stream::Selected;
@@ -80,6 +81,7 @@ pub async fn run(call: &Call, selected: &Selected) -> Result<Step, ServiceError>
     let matches = call.query.number("matches")?.unwrap_or(0_usize).min(PAGE_MESSAGES);
     let step_limit = limit.div_ceil(STEPS_MIN).min(limit - searched);
     let found = search.page(&starts, PAGE_MESSAGES - matches, step_limit).await?;
+    call.audit_read("console.messages", selected.spec(), positions_of(&found.messages));
     Ok(Step {
         searched: searched.saturating_add(found.searched),
         matches: matches + found.messages.len(),

@@ -144,6 +144,7 @@ fn change_notice(call: &Call) -> Html {
 }
 
 fn sidebar(call: &Call, current: Option<Section>) -> Html {
+    let email = call.context.actor().unwrap_or_default().email;
     html! {
         header.sidebar {
             a.brand href="/" { (logo()) "Mainstem" }
@@ -159,6 +160,7 @@ fn sidebar(call: &Call, current: Option<Section>) -> Html {
             div.account {
                 div {
                     strong #user { (call.context.user()) }
+                    @if !email.is_empty() { small #email { (email) } }
                     small { "on node " (call.label.node) }
                 }
                 @if call.has_session {

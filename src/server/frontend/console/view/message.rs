@@ -30,6 +30,11 @@ pub struct Preview {
     decoded: Option<String>,
 }
 
+/// Returns the shard and the sequence of each message.
+pub fn positions_of(messages: &[Preview]) -> Vec<(u32, u64)> {
+    Vec::from_iter(messages.iter().map(|message| (message.shard, message.sequence)))
+}
+
 impl Preview {
     /// Keeps at most `limit` bytes of the payload, and as many bytes of headers.
     pub fn new(stored: &v1::StoredMessage, limit: usize, payload_type: Option<&MessageType>) -> Self {

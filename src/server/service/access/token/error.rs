@@ -42,6 +42,8 @@ pub(crate) enum TokenError {
     Ambiguous(String, String),
     #[error("the token no longer selects user {0:?}")]
     OtherUser(String),
+    #[error("the token belongs to issuer {0:?}, which is not the issuer of this login")]
+    OtherIssuer(String),
 }
 
 fn show_time(us: u64) -> String {

@@ -12,7 +12,9 @@ mod crypto;
 mod discovery;
 mod error;
 mod keys;
+mod login;
 mod refresh;
+pub(super) mod session;
 #[cfg(test)]
 mod tests;
 mod verify;
@@ -26,6 +28,8 @@ use parking_lot::Mutex;
 use self::cache::TokenCache;
 pub(crate) use self::discovery::discover;
 pub(super) use self::error::TokenError;
+use self::login::Exchanges;
+pub(crate) use self::login::login_issuers;
 use self::refresh::OnDemand;
 pub(super) use self::verify::{Selection, Token};
 use self::verify::{claimed_url, issuers_at};
@@ -37,11 +41,12 @@ use crate::base::{boxed, reason};
 use crate::control::view::AccessView;
 use crate::{Service, ServiceError};
 
-/// The tokens that a node has verified, and its limit on fetching keys.
+/// The tokens that a node has verified, and its limits on requests to providers.
 #[derive(Default)]
 pub(super) struct Tokens {
     cache: Mutex<TokenCache>,
     on_demand: OnDemand,
+    exchanges: Exchanges,
 }
 
 /// The meaning of a bearer value that has the form of a token.

@@ -36,12 +36,12 @@ pub(crate) struct Token {
     /// Empty unless the provider has verified the address.
     pub email: String,
     pub expires_us: u64,
-    issuer: String,
-    url: String,
-    key: v1::SigningKey,
-    subject: String,
+    pub(super) issuer: String,
+    pub(super) url: String,
+    pub(super) key: v1::SigningKey,
+    pub(super) subject: String,
     lifetime: Duration,
-    claims: Claims,
+    pub(super) claims: Claims,
     /// The latest selection, and the rules that it follows from. The weak reference keeps their address from being reused.
     selected: Mutex<Option<(Weak<AccessView>, Arc<Selection>)>>,
 }
@@ -80,7 +80,7 @@ pub(super) fn issuers_at<'a>(access: &'a AccessView, url: &'a str) -> impl Itera
 }
 
 /// Returns the texts of a claim that is a text or a list of texts.
-fn texts<'a>(claims: &'a Claims, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+pub(super) fn texts<'a>(claims: &'a Claims, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
     let values = match claims.get(name) {
         Some(Value::Array(values)) => values.as_slice(),
         Some(value) => std::slice::from_ref(value),
@@ -164,7 +164,7 @@ impl Token {
         Err(error.unwrap_or_else(|| TokenError::UnknownIssuer(shortened(url))))
     }
 
-    fn new(
+    pub(super) fn new(
         issuer: &v1::Issuer,
         url: &str,
         key: &v1::SigningKey,
@@ -211,7 +211,9 @@ impl Token {
         if audiences.is_empty() {
             return Err(TokenError::Claim("aud"));
         }
-        if !issuer.audiences.iter().any(|own| audiences.contains(&own.as_str())) {
+        // The audience of an ID token is the client that has requested it.
+        let is_for_client = !issuer.client_id.is_empty() && audiences.contains(&issuer.client_id.as_str());
+        if !is_for_client && !issuer.audiences.iter().any(|own| audiences.contains(&own.as_str())) {
             return Err(TokenError::Audience {
                 issuer: name(),
                 found: shortened(&audiences.join(", ")),
@@ -248,7 +250,7 @@ impl Token {
         Ok(selection)
     }
 
-    fn token_match(&self, claim: &str, value: &str) -> v1::TokenMatch {
+    pub(super) fn token_match(&self, claim: &str, value: &str) -> v1::TokenMatch {
         v1::TokenMatch {
             issuer: self.issuer.clone(),
             claim: claim.to_owned(),

@@ -122,6 +122,7 @@ impl AccessHandler {
             mode: context.mode().into(),
             expires_us: context.expires_us(),
             token_subject: context.token_subject().to_owned(),
+            login_issuers: crate::access::login_issuers(&access),
             ..v1::WhoAmIResponse::default()
         };
         if let Some(account) = context.account(&access).filter(|account| !account.is_disabled()) {

@@ -1,4 +1,11 @@
 //! The steps that all forms share: detecting concurrent changes, confirming data loss, and showing the result.
+//!
+//! A form contains the ID and revision of its object. The handler rejects a submission for any other version, and makes the
+//! service call conditional where the API allows it. An update mask lists only the fields whose text changed, so an edit
+//! preserves both the settings that the form omits and the values that it rounds.
+//!
+//! The server checks the typed name of a destructive action. After a change, the handler waits for a new snapshot before it
+//! redirects, so the next page shows the change.
 
 use maud::{Html, html};
 

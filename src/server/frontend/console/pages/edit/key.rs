@@ -70,7 +70,9 @@ async fn load(call: &Call) -> Result<(Selected, v1::StoredMessage), ServiceError
     let (response, _memory) = call.service().read.get(&call.context, request).await?;
     let stored = response.message.filter(|stored| !buckets::is_delete_marker(stored));
     let deleted = || ServiceError::new(reason::KEY_NOT_FOUND, "the key was deleted or has expired");
-    Ok((selected, stored.ok_or_else(deleted)?))
+    let stored = stored.ok_or_else(deleted)?;
+    call.audit_read("console.keys", selected.spec(), vec![(stored.shard, stored.sequence)]);
+    Ok((selected, stored))
 }
 
 fn form<'a>(call: &'a Call, selected: &Selected, stored: &v1::StoredMessage, title: &'a str) -> Form<'a> {
