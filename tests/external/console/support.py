@@ -1,4 +1,4 @@
-"""A server process, and a headless Chromium that can reach only the loopback address."""
+"""A server process, and a headless Chromium that can reach only loopback addresses."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ from selenium.webdriver.remote.webelement import WebElement
 TIMEOUT_SECONDS = 60
 DESKTOP = (1440, 900)
 PHONE = (360, 740)
+PROVIDER_HOST = "127.0.0.2"
+"""Browsers treat it as another site than the nodes' address, so the rules for cookies between sites apply."""
 
 T = TypeVar("T")
 
@@ -95,7 +97,7 @@ class Browser:
             "--disable-sync",
             "--no-first-run",
             "--no-proxy-server",
-            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+            f"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE {PROVIDER_HOST}",
         ):
             options.add_argument(argument)
         if os.geteuid() == 0:
