@@ -147,7 +147,7 @@ test-python: $(if $(PROGRAM),,build-dev) python ## Test the Python client, the N
 	$(TESTED) src/python/venv.sh pytest tests/external/nats
 	$(TESTED) src/python/venv.sh pytest tests/external/manual
 
-test-console: $(if $(PROGRAM),,build-dev) ## Test the web console in Chromium
+test-console: $(if $(PROGRAM),,build-dev) ## Test the web console in Chromium, and logins with Glewlwyd
 	@deploy/build/deps.sh python console
 	$(PYTEST) tests/external/console
 

@@ -197,6 +197,7 @@ for task in $tasks; do
     console)
         need chromium
         need chromedriver chromium-driver
+        need openssl
         # Otherwise apt would choose MariaDB's client.
         has glewlwyd || packages+=(glewlwyd dbconfig-sqlite3)
         ;;

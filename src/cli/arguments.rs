@@ -21,6 +21,8 @@ const MAY_BE_EMPTY: &[&str] = &[
     "prefix",
     "server",
     "global_server",
+    "client_id",
+    "scope",
 ];
 
 /// IDs of the arguments that carry the user's own data, which may be anything.

@@ -52,7 +52,7 @@ fn provider_failure(error: OAuthError) -> Failure {
 }
 
 fn choose<'a>(issuers: &'a [Issuer], wanted: Option<&str>) -> Result<(&'a Issuer, Provider), Failure> {
-    let mut offered = Vec::new();
+    let mut offered: Vec<(&Issuer, Provider)> = Vec::new();
     for issuer in issuers {
         let provider = Provider::of(issuer).filter(Provider::has_device_flow);
         offered.extend(provider.map(|provider| (issuer, provider)));

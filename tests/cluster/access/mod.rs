@@ -4,6 +4,7 @@ mod consumers;
 mod credentials;
 mod matrix;
 mod methods;
+mod people;
 mod quotas;
 mod rotation;
 mod routes;

@@ -1,6 +1,6 @@
 """Starts the nodes and the browser.
 
-MAINSTEM_PROGRAM names the server binary. `chromium` and `chromedriver` must be in PATH.
+MAINSTEM_PROGRAM names the server binary. `chromium`, `chromedriver`, `glewlwyd` and `openssl` must be in PATH.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from support import Browser, Node
+from support import Browser, Node, three_nodes
 
 
 @pytest.fixture(scope="session")
@@ -44,11 +44,5 @@ def own_node(tmp_path: Path) -> Iterator[Node]:
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[dict[str, Node]]:
     """Three nodes, by name."""
-    peers = ("--peer-listen", "127.0.0.1:0")
-    with (
-        Node(tmp_path / "n1", "--name", "n1", *peers, "--bootstrap") as n1,
-        Node(tmp_path / "n2", "--name", "n2", *peers, "--join", n1.peer) as n2,
-        Node(tmp_path / "n3", "--name", "n3", *peers, "--join", n1.peer) as n3,
-    ):
-        n1.run("cluster", "health", "--nodes", "3", "--within", "60s")
-        yield {"n1": n1, "n2": n2, "n3": n3}
+    with three_nodes(tmp_path) as nodes:
+        yield nodes

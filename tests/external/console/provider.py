@@ -8,8 +8,8 @@ import socket
 import sqlite3
 import subprocess
 import urllib.request
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -61,9 +61,11 @@ class Provider:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        # Glewlwyd cannot choose a port.
-        with socket.create_server((PROVIDER_HOST, 0)) as probe:
-            self._port: int = probe.getsockname()[1]
+        # Glewlwyd cannot choose a port. This socket never listens, but keeps others from taking the port.
+        self._reservation = socket.socket()
+        self._reservation.bind((PROVIDER_HOST, 0))
+        self._reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._port: int = self._reservation.getsockname()[1]
         self.origin = f"http://{PROVIDER_HOST}:{self._port}"
         self.url = f"{self.origin}/api/oidc"
         self._admin = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
@@ -77,8 +79,8 @@ class Provider:
         shutil.copy(pages / "config.json" if pages.is_dir() else pages, folder / "pages")
         with closing(sqlite3.connect(folder / "database")) as database:
             database.executescript("PRAGMA synchronous = OFF;" + SCHEMA.read_text())
-        self.start()
         try:
+            self._start()
             self._set_up()
         except BaseException:
             self.kill()
@@ -89,8 +91,9 @@ class Provider:
 
     def __exit__(self, *_: object) -> None:
         self.kill()
+        self._reservation.close()
 
-    def start(self) -> None:
+    def _start(self) -> None:
         log = self._folder / "log"
         command = [find_program("glewlwyd"), f"--config-file={self._folder}/glewlwyd.conf"]
         with log.open("ab") as output:
@@ -106,6 +109,14 @@ class Provider:
     def kill(self) -> None:
         self._process.kill()
         self._process.wait()
+
+    @contextmanager
+    def stopped(self) -> Iterator[None]:
+        self.kill()
+        try:
+            yield
+        finally:
+            self._start()
 
     def _call(self, method: str, path: str, body: object = None) -> Any:
         data = None if body is None else json.dumps(body).encode()
@@ -133,7 +144,8 @@ class Provider:
             "jwt-type": "ecdsa",
             "jwt-key-size": "256",
             "jwks-show": True,
-            "access-token-duration": 3_600,
+            # A running command checks its token 16 times in this period.
+            "access-token-duration": 64,
             "refresh-token-duration": 3_600,
             "refresh-token-one-use": "always",
             "code-duration": 600,
@@ -147,6 +159,7 @@ class Provider:
             "allowed-scope": ["openid"],
             "email-claim": "mandatory",
             "claims": [{"name": name, "user-property": name, **claim} for name in ("groups", "email_verified")],
+            "additional-parameters": [{"user-parameter": "groups", "token-parameter": "groups"}],
             **self._new_key(),
         }
         self._administer("POST", "mod/plugin/", self._plugin())
@@ -158,14 +171,11 @@ class Provider:
         private = _openssl("ecparam", "-genkey", "-name", "prime256v1", "-noout")
         return {"key": private, "cert": _openssl("ec", "-pubout", text=private)}
 
-    def configure(self, settings: dict[str, Any]) -> None:
-        self._settings.update(settings)
-        self._administer("PUT", "mod/plugin/oidc", self._plugin())
-        self._administer("PUT", "mod/plugin/oidc/reset")
-
     def rotate_key(self) -> None:
         """Replaces the signing key, and withdraws the previous one."""
-        self.configure(self._new_key())
+        self._settings.update(self._new_key())
+        self._administer("PUT", "mod/plugin/oidc", self._plugin())
+        self._administer("PUT", "mod/plugin/oidc/reset")
 
     def add_client(self, redirect_uris: Sequence[str]) -> None:
         """Registers a public client."""
@@ -176,3 +186,9 @@ class Provider:
     def add_person(self, name: str, groups: Sequence[str] = ()) -> None:
         person = {"username": name, "password": PASSWORD, "email": f"{name}@example.com", "email_verified": "true"}
         self._administer("POST", "user/", {**person, "groups": groups, "scope": ["openid"], "enabled": True})
+
+    def approve(self, browser: Browser, name: str) -> None:
+        """Logs in on the provider's page, and lets the client continue."""
+        browser.find("#username").send_keys(name)
+        browser.find("#password").send_keys(PASSWORD, Keys.ENTER)
+        browser.find("[title='Continue to client application']").click()

@@ -7,7 +7,8 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -83,6 +84,18 @@ class Node:
         return done.stdout
 
 
+@contextmanager
+def three_nodes(folder: Path) -> Iterator[dict[str, Node]]:
+    peers = ("--peer-listen", "127.0.0.1:0")
+    with (
+        Node(folder / "n1", "--name", "n1", *peers, "--bootstrap") as n1,
+        Node(folder / "n2", "--name", "n2", *peers, "--join", n1.peer) as n2,
+        Node(folder / "n3", "--name", "n3", *peers, "--join", n1.peer) as n3,
+    ):
+        n1.run("cluster", "health", "--nodes", "3", "--within", "60s")
+        yield {"n1": n1, "n2": n2, "n3": n3}
+
+
 class Browser:
     def __init__(self, folder: Path) -> None:
         options = Options()
@@ -116,6 +129,11 @@ class Browser:
         self._log("browser")
         self.origins.clear()
         self.expected_errors.clear()
+
+    def forget_cookies(self) -> None:
+        # An open page would otherwise reload itself.
+        self.driver.get("about:blank")
+        self.driver.execute_cdp_cmd("Network.clearBrowserCookies", {})
 
     def resize(self, width: int, height: int) -> None:
         metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}

@@ -3,10 +3,11 @@
 use mainstem::frontend::console::{Audience, ROUTES, Route, Verb};
 use mainstem::wire::v1;
 use mainstem_client::ApiKey;
+use serde_json::{Value, json};
 
 use super::{Reply, Web, create_bucket, create_dead_letters, dead_letter_count, message};
 use crate::harness::access::user;
-use crate::harness::{Api, Node, Options};
+use crate::harness::{Api, Node, Options, until};
 
 /// The stream that is kept secret. It is a bucket, so that every route applies to it.
 const STREAM: &str = "KV_payroll";
@@ -339,4 +340,49 @@ async fn read_quota_only_slows_a_search() {
         let path = format!("/streams/default/other/messages?q=needle{order}");
         assert_eq!(super::pages::all_pages(&web, &path, next, "subject").await, ["other"]);
     }
+}
+
+/// Makes one request, and waits for its event. Each case has a node of its own, because a node writes only its first access
+/// promptly.
+async fn assert_audited(path: &str, action: &str) {
+    let (node, api, key) = closed_node().await;
+    let web = Web::of(&node);
+    let expected = if path == "/login" {
+        log_in(&web, &key).await;
+        json!([action, "root", key.id(), null, null])
+    } else {
+        let web = web.with("authorization", &format!("Bearer {}", key.expose()));
+        web.until_shown("/consumers", "secret-consumer").await;
+        let reply = web.get(&format!("/streams/default/{STREAM}/{path}")).await;
+        assert!(reply.body.contains("secret-value"), "{reply:?}");
+        json!([action, "root", key.id(), "default/KV_payroll", "messages within 0:1-1"])
+    };
+    let request = v1::FetchRequest {
+        namespace: "mainstem.system".into(),
+        stream: "audit".into(),
+        filters: vec!["audit.access".into()],
+        ..Default::default()
+    };
+    let mut stored = Vec::new();
+    until(action, async || {
+        let page = api.reader().fetch(request.clone()).await;
+        stored = page.map(|page| page.into_inner().messages).unwrap_or_default();
+        !stored.is_empty()
+    })
+    .await;
+    let event: Value = serde_json::from_slice(&stored.remove(0).message.unwrap().payload).unwrap();
+    let fields = ["action", "user", "credential", "target", "detail"].map(|name| event[name].clone());
+    assert_eq!(Value::from(fields.to_vec()), expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sign_ins_and_shown_messages_are_audited() {
+    let cases = [
+        ("/login", "console.sign_in"),
+        ("messages/0/1/payload", "console.messages"),
+        ("keys", "console.keys"),
+        ("keys/edit?key=secret-key", "console.keys"),
+        ("consumers/secret-consumer", "console.dead_letters"),
+    ];
+    futures_util::future::join_all(cases.map(|(path, action)| assert_audited(path, action))).await;
 }

@@ -11,7 +11,9 @@ use serde_json::{Value, json};
 
 use super::cache::TokenCache;
 use super::keys::{KeySetError, parse_key_set};
-use super::{Token, TokenError};
+use super::login::check_id_token;
+use super::{Token, TokenError, session};
+use crate::ServiceError;
 use crate::machine::MetaMachine;
 use crate::machine::meta::AccessView;
 use crate::machine::port::MetaKind;
@@ -20,6 +22,8 @@ use crate::wire::v1;
 
 const URL: &str = "https://a.invalid";
 const NOW_US: u64 = 1_000_000_000;
+const HOUR_US: u64 = 3_600_000_000;
+const SECRET: [u8; 32] = [1; 32];
 
 fn encode(bytes: impl AsRef<[u8]>) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
@@ -280,4 +284,109 @@ fn cache_matches_whole_tokens_and_evicts_unused_ones() {
     let mut other_claims = text(0);
     other_claims[0] = b'y';
     assert!(cache.get(&other_claims).is_none());
+}
+
+fn login_issuer(signer: &Signer) -> v1::Issuer {
+    let (group, role) = ("sre".into(), "operator".into());
+    v1::Issuer {
+        client_id: "console".into(),
+        group_roles: vec![v1::GroupRole { group, role }],
+        ..issuer("a", signer.jwk())
+    }
+}
+
+/// Returns the cookie of a login with these groups.
+fn log_in(signer: &Signer, access: &Arc<AccessView>, groups: &[String]) -> Result<String, ServiceError> {
+    let text = signer.sign(json!({"aud": "console", "groups": groups}));
+    let token = Token::verify(access, URL, &text, NOW_US).unwrap();
+    Ok(session::issue(&SECRET, access, access.issuer("a").unwrap(), &token, NOW_US)?.token)
+}
+
+fn session_user(access: &Arc<AccessView>, cookie: &str, now_us: u64) -> Option<String> {
+    let (_, selection) = session::resume(&SECRET, access, cookie, now_us)?;
+    Some(selection.user.clone())
+}
+
+#[test]
+fn id_token_must_belong_to_the_login() {
+    let signer = Signer::new("k");
+    let sso = login_issuer(&signer);
+    let access = rules(std::slice::from_ref(&sso), &[]);
+    let check = |claims: Value, issuer: &v1::Issuer| {
+        let token = Token::verify(&access, URL, &signer.sign(claims), NOW_US).unwrap();
+        check_id_token(&token, issuer, "n")
+    };
+    let valid = json!({"aud": "console", "nonce": "n"});
+    assert_eq!(check(valid.clone(), &sso), Ok(()));
+    for (claims, claim) in [
+        (json!({"aud": "console"}), "nonce"),
+        (json!({"aud": "console", "nonce": "other"}), "nonce"),
+        (json!({"aud": "m", "nonce": "n"}), "aud"),
+        (json!({"aud": ["console", "x"], "azp": "x", "nonce": "n"}), "azp"),
+    ] {
+        assert_eq!(check(claims, &sso), Err(TokenError::Claim(claim)));
+    }
+    let other = v1::Issuer {
+        name: "b".into(),
+        ..sso
+    };
+    assert_eq!(check(valid, &other), Err(TokenError::OtherIssuer("a".into())));
+}
+
+#[test]
+fn session_outlives_its_token_and_follows_the_rules() {
+    let signer = Signer::new("k");
+    let with = |change: &dyn Fn(&mut v1::Issuer), users: &[(&str, &str)]| {
+        let mut changed = login_issuer(&signer);
+        change(&mut changed);
+        rules(&[changed], users)
+    };
+    let access = with(&|_| {}, &[]);
+    let cookie = log_in(&signer, &access, &["pay".into(), "sre".into()]).unwrap();
+    assert_eq!(session_user(&access, &cookie, NOW_US + 11 * HOUR_US).unwrap(), "a:s");
+    assert_eq!(session_user(&access, &cookie, NOW_US + 12 * HOUR_US), None);
+    let with_user = with(&|_| {}, &[("pay", "a:groups=pay")]);
+    assert_eq!(session_user(&with_user, &cookie, NOW_US).unwrap(), "pay");
+
+    let short = with(&|sso| sso.lifetime_max_us = HOUR_US, &[]);
+    let short_cookie = log_in(&signer, &short, &["sre".into()]).unwrap();
+    assert!(session_user(&short, &short_cookie, NOW_US + HOUR_US - 1).is_some());
+    assert_eq!(session_user(&short, &short_cookie, NOW_US + HOUR_US), None);
+    for ended in [
+        short,
+        rules(&[], &[]),
+        rules(&[login_issuer(&Signer::new("k"))], &[]),
+        with(&|sso| sso.group_roles.clear(), &[]),
+        with(&|sso| sso.client_id = "m".into(), &[]),
+        with(&|sso| sso.groups_claim = "teams".into(), &[]),
+    ] {
+        assert_eq!(session_user(&ended, &cookie, NOW_US), None);
+    }
+
+    assert!(session::resume(&[2; 32], &access, &cookie, NOW_US).is_none());
+    let (claims, signature) = (
+        cookie.rsplit_once('.').unwrap().0,
+        short_cookie.rsplit_once('.').unwrap().1,
+    );
+    assert_eq!(session_user(&access, &format!("{claims}.{signature}"), NOW_US), None);
+}
+
+#[test]
+fn session_with_many_groups_fits_in_a_cookie() {
+    let signer = Signer::new("k");
+    let mut sso = login_issuer(&signer);
+    // The group with a role is the last in order.
+    let groups = Vec::from_iter((0..250).map(|n| format!("{n:036}")).chain(["sre".to_owned()]));
+    let access = rules(std::slice::from_ref(&sso), &[]);
+    let cookie = log_in(&signer, &access, &groups).unwrap();
+    assert!(cookie.len() < 3_000, "{}", cookie.len());
+    assert_eq!(session_user(&access, &cookie, NOW_US).unwrap(), "a:s");
+
+    sso.group_roles.extend(groups.iter().map(|group| v1::GroupRole {
+        group: group.clone(),
+        role: "observer".into(),
+    }));
+    let error = log_in(&signer, &rules(std::slice::from_ref(&sso), &[]), &groups).unwrap_err();
+    assert!(error.message.contains("a:sub=s"), "{}", error.message);
+    log_in(&signer, &rules(&[sso], &[("anna", "a:sub=s")]), &groups).unwrap();
 }
