@@ -12,7 +12,8 @@
 //!
 //! A script reloads the current page every two seconds with the parameter `live=1`, and merges the response into the
 //! document. It pairs elements by `id` or `data-key`, never moves the focused element, and skips elements marked
-//! `data-fixed`. Handlers put expensive content, such as messages and dead letters, in those elements and omit it from updates.
+//! `data-fixed`. Handlers put expensive content, such as messages and dead letters, in those elements and omit it
+//! from updates.
 
 mod browse;
 mod call;
