@@ -1,4 +1,4 @@
-"""A server process, and a headless Chromium that can reach only the loopback address."""
+"""A server process, and a headless Chromium that can reach only loopback addresses."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -20,6 +21,8 @@ from selenium.webdriver.remote.webelement import WebElement
 TIMEOUT_SECONDS = 60
 DESKTOP = (1440, 900)
 PHONE = (360, 740)
+PROVIDER_HOST = "127.0.0.2"
+"""Browsers treat it as another site than the nodes' address, so the rules for cookies between sites apply."""
 
 T = TypeVar("T")
 
@@ -81,6 +84,18 @@ class Node:
         return done.stdout
 
 
+@contextmanager
+def three_nodes(folder: Path) -> Iterator[dict[str, Node]]:
+    peers = ("--peer-listen", "127.0.0.1:0")
+    with (
+        Node(folder / "n1", "--name", "n1", *peers, "--bootstrap") as n1,
+        Node(folder / "n2", "--name", "n2", *peers, "--join", n1.peer) as n2,
+        Node(folder / "n3", "--name", "n3", *peers, "--join", n1.peer) as n3,
+    ):
+        n1.run("cluster", "health", "--nodes", "3", "--within", "60s")
+        yield {"n1": n1, "n2": n2, "n3": n3}
+
+
 class Browser:
     def __init__(self, folder: Path) -> None:
         options = Options()
@@ -95,7 +110,7 @@ class Browser:
             "--disable-sync",
             "--no-first-run",
             "--no-proxy-server",
-            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+            f"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE {PROVIDER_HOST}",
         ):
             options.add_argument(argument)
         if os.geteuid() == 0:
@@ -114,6 +129,11 @@ class Browser:
         self._log("browser")
         self.origins.clear()
         self.expected_errors.clear()
+
+    def forget_cookies(self) -> None:
+        # An open page would otherwise reload itself.
+        self.driver.get("about:blank")
+        self.driver.execute_cdp_cmd("Network.clearBrowserCookies", {})
 
     def resize(self, width: int, height: int) -> None:
         metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
