@@ -21,6 +21,7 @@ const MAY_BE_EMPTY: &[&str] = &[
     "prefix",
     "server",
     "global_server",
+    "carried_from",
     "client_id",
     "scope",
 ];

@@ -52,7 +52,7 @@ enum IssuerCommand {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Change an issuer; omitted settings stay unchanged, and an empty text or list clears a setting
+    /// Change an issuer; omitted settings stay unchanged, and an empty --carried-from, --client-id or --scope clears it
     #[command(alias = "update")]
     Edit(Box<EditArgs>),
     /// Remove an issuer and end the sessions of its tokens; exits with 10 if a node does not confirm the change

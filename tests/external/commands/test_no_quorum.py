@@ -6,6 +6,7 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from issuers import Issuer
 from servers import cli, cluster, program, until  # noqa: F401
 
 REFERENCE = Path(__file__).parents[3] / "docs/reference/cli.md"
@@ -101,6 +102,9 @@ NEED_A_QUORUM = {
     "user restore": "--from us",
     "role create": "new",
     "role rm": "reader --yes",
+    "issuer add": "new --url https://sso.test --audience mainstem --jwks-file {folder}/issuer.json",
+    "issuer edit": "sso --max-lifetime 1h",
+    "issuer rm": "sso --yes",
     "grant": "ann read s",
     "revoke": "ann read s",
     "key create": "ann --key-out {folder}/second-key",
@@ -130,11 +134,13 @@ RESPOND_LOCALLY = {
     "mirror status": "s",
     "user info": "ann",
     "role info": "reader",
+    "issuer ls": "",
+    "issuer info": "sso",
 }
 # These use no cluster, read another system or a backup first, or report the outage as their output.
 EXEMPT = ("dev", "server", "rescue", "extract", "deploy", "certs", "completions", "context", "key generate", "import")
-EXEMPT += ("backup ls", "backup verify", "backup restore", "backup prune", "backup forget", "cluster events")
-EXEMPT += ("cluster recover", "login", "logout")
+EXEMPT += ("backup ls", "backup verify", "backup restore", "backup prune", "backup forget", "backup rotate-key")
+EXEMPT += ("cluster events", "cluster recover", "login", "logout")
 COMMANDS = NEED_A_QUORUM | RESPOND_LOCALLY
 
 
@@ -170,6 +176,7 @@ def test_every_command_reports_the_lost_quorum(cluster, tmp_path):  # noqa: F811
         f"user create ann --key-out {tmp_path}/ann",
     ):
         cli(address, *line.split())
+    cli(address, *Issuer(tmp_path).registration)
     for node in cluster[1:]:
         node.kill()
     until(lambda: "unreachable: n2, n3" in first_report("stream ls", ""))
