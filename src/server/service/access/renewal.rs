@@ -153,11 +153,17 @@ impl RequestContext {
 
     /// Completes when the caller's token has expired without a renewal, and never for another credential. Cancel safe.
     pub async fn token_expired(&self) {
+        let mut renewals = self.renewal().get().map(|renewal| renewal.identity.subscribe());
         loop {
-            match self.token_lifetime() {
+            let left = match self.token_lifetime() {
                 None => return std::future::pending().await,
                 Some(left) if left.is_zero() => return,
-                Some(left) => tokio::time::sleep(left.min(EXPIRY_CHECK_INTERVAL)).await,
+                Some(left) => left.min(EXPIRY_CHECK_INTERVAL),
+            };
+            // A renewal can also shorten the lifetime.
+            match &mut renewals {
+                None => tokio::time::sleep(left).await,
+                Some(renewals) => drop(tokio::time::timeout(left, renewals.changed()).await),
             }
         }
     }
