@@ -219,6 +219,21 @@ async def test_stream_limits_its_consumers(nodes: list[Server], stream: str) -> 
 
 
 @run
+async def test_consumer_pages(nodes: list[Server], stream: str) -> None:
+    async with workers(nodes, stream) as (a, b):
+        # One query to the leader returns at most 250 consumers.
+        names = [f"c{index:03}" for index in range(260)]
+        for start in range(0, len(names), 20):
+            assert not any(await asyncio.gather(*(a.create(name) for name in names[start : start + 20])))
+        for offset in (0, 3, 258, 300):
+            page = await b.api("CONSUMER.NAMES.{}", offset=offset)
+            assert (page["consumers"], page["total"], page["offset"]) == (names[offset:], 260, min(offset, 260))
+        page = await b.api("CONSUMER.LIST.{}", offset=2)
+        assert [info["name"] for info in page["consumers"]] == names[2:258]
+        assert (await b.api("STREAM.INFO.{}"))["state"]["consumer_count"] == 260
+
+
+@run
 async def test_large_settings_and_error_codes(nodes: list[Server], stream: str) -> None:
     async with workers(nodes, stream, retention="workqueue") as (a, _):
         filters = [f"{stream}.{'x' * 50}.{index}" for index in range(100)]

@@ -21,6 +21,14 @@ pub(super) fn consumer_reports(shared: &ShardHandle, look: &pb::RelayConsumerLoo
             ..pb::RelayConsumers::default()
         };
     }
+    if let Some(offset) = look.offset {
+        let (found, total) = shared.consumer_page(offset as usize, look.max as usize);
+        return pb::RelayConsumers {
+            consumers: found.iter().map(|status| brief_report(status)).collect(),
+            total: Some(total as u64),
+            ..pb::RelayConsumers::default()
+        };
+    }
     let at = shared.positions();
     let found = if look.name.is_empty() {
         shared.consumers_by_name(Bound::Excluded(&look.after), look.max.max(1) as usize)
@@ -55,6 +63,7 @@ pub(super) fn consumer_reports(shared: &ShardHandle, look: &pb::RelayConsumerLoo
         reasons,
         tail: at.tail.get(),
         missing: Vec::new(),
+        total: None,
         predates_promotion: shared.consumers_predate_promotion(),
         removed: if look.is_collecting {
             shared.removed_consumers()

@@ -12,15 +12,46 @@ fn subscription(member: &pb::KafkaMember) -> (&[String], &[pb::KafkaTopic]) {
 
 /// Returns the record to store.
 pub fn share(record: &pb::KafkaGroup) -> pb::KafkaGroup {
-    let (mut stored, mut firsts) = (record.clone(), HashMap::new());
-    for ((member, copy), position) in record.members.values().zip(stored.members.values_mut()).zip(0..) {
+    let mut firsts = HashMap::new();
+    let members = record.members.iter().zip(0_u32..).map(|((id, member), position)| {
         let first = *firsts.entry(subscription(member)).or_insert(position);
-        if first != position {
-            (copy.topics, copy.matched) = Default::default();
-            copy.same_topics_as = Some(first);
-        }
+        let stored = if first == position {
+            member.clone()
+        } else {
+            referring_to(first, member)
+        };
+        (id.clone(), stored)
+    });
+    pb::KafkaGroup {
+        id: record.id.clone(),
+        protocol_type: record.protocol_type.clone(),
+        protocol: record.protocol.clone(),
+        leader: record.leader.clone(),
+        members: members.collect(),
+        initial_partitions: record.initial_partitions.clone(),
+        ..*record
     }
-    stored
+}
+
+/// Copies a member without its subscription, which equals that of the member at position `first`.
+fn referring_to(first: u32, member: &pb::KafkaMember) -> pb::KafkaMember {
+    pb::KafkaMember {
+        topics: Vec::new(),
+        matched: Vec::new(),
+        same_topics_as: Some(first),
+        instance_id: member.instance_id.clone(),
+        user: member.user.clone(),
+        client_id: member.client_id.clone(),
+        host: member.host.clone(),
+        protocols: member.protocols.clone(),
+        assignment: member.assignment.clone(),
+        pattern: member.pattern.clone(),
+        assignor: member.assignor.clone(),
+        target: member.target.clone(),
+        assigned: member.assigned.clone(),
+        revoking: member.revoking.clone(),
+        ..*member
+    }
 }
 
 /// Reverses [`share`]. Returns `None` if a member refers to no earlier one.

@@ -57,7 +57,7 @@ impl Request {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct ListRequest {
-    offset: usize,
+    pub offset: usize,
     pub subject: String,
     #[serde(flatten)]
     unknown: Unknown,
@@ -70,13 +70,20 @@ impl ListRequest {
         Ok(request)
     }
 
+    pub fn limit(names_only: bool) -> usize {
+        if names_only { 1_024 } else { 256 }
+    }
+
+    /// Returns a response without the page's items.
+    pub fn response(&self, total: usize, names_only: bool) -> Value {
+        json!({ "total": total, "offset": self.offset.min(total), "limit": Self::limit(names_only) })
+    }
+
     /// Returns the requested page, and a response without the page's items.
     pub fn page<'a, T>(&self, all: &'a [T], names_only: bool) -> (&'a [T], Value) {
-        let (offset, limit) = (self.offset.min(all.len()), if names_only { 1_024 } else { 256 });
-        (
-            &all[offset..all.len().min(offset + limit)],
-            json!({ "total": all.len(), "offset": offset, "limit": limit }),
-        )
+        let rest = &all[self.offset.min(all.len())..];
+        let page = &rest[..rest.len().min(Self::limit(names_only))];
+        (page, self.response(all.len(), names_only))
     }
 }
 

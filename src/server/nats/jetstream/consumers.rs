@@ -2,6 +2,7 @@
 
 mod control;
 mod limits;
+mod pages;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -621,15 +622,16 @@ impl Account<'_> {
     }
 
     pub(super) async fn list_consumers(&self, stream: &str, body: &[u8], names_only: bool) -> ApiResult {
-        let (request, names) = (ListRequest::parse(body)?, self.consumer_names(stream).await?);
+        let (request, limit) = (ListRequest::parse(body)?, ListRequest::limit(names_only));
+        let (page, total) = self.consumer_name_page(stream, request.offset, limit).await?;
         if !request.subject.is_empty() {
             return Err(ApiError::bad_request("subject is not supported in a list of consumers"));
         }
-        let (page, mut response) = request.page(&names, names_only);
+        let mut response = request.response(total, names_only);
         response["consumers"] = if names_only {
             json!(page)
         } else {
-            self.describe_consumers(stream, page).await?.into()
+            self.describe_consumers(stream, &page).await?.into()
         };
         Ok(response)
     }

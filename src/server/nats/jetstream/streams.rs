@@ -386,10 +386,10 @@ impl Account<'_> {
             nats: self.nats,
             access,
         };
-        let consumers = timeout(LEADER_TIMEOUT, optional.consumer_names(name))
+        let (_, consumers) = timeout(LEADER_TIMEOUT, optional.consumer_name_page(name, 0, 0))
             .await
             .map_err(|_| unavailable())??;
-        let mut info = self.describe_stream(stream, consumers.len());
+        let mut info = self.describe_stream(stream, consumers);
         if let Some(spec) = &stream.spec {
             optional.describe_origins(spec, &mut info).await;
         }

@@ -273,6 +273,13 @@ impl ShardHandle {
         self.standby_changes.subscribe()
     }
 
+    /// Returns up to `max` consumers from position `offset` in name order, and the number of all consumers.
+    pub fn consumer_page(&self, offset: usize, max: usize) -> (Vec<Arc<ConsumerStatus>>, usize) {
+        let statuses = self.consumers.read();
+        let ids = statuses.ids.values().skip(offset).take(max);
+        (ids.filter_map(|id| statuses.get(*id)).collect(), statuses.ids.len())
+    }
+
     /// Returns whether the shard has a standby consumer with this ID.
     pub fn is_standby(&self, consumer: u64) -> bool {
         self.consumer(consumer).is_some_and(|status| status.standby)

@@ -234,6 +234,15 @@ impl RequestContext {
         self.require_subjects(self.consumer_permission(namespace, stream, consumer))
     }
 
+    /// Returns `true` if the caller may see every possible consumer of a stream.
+    pub(crate) fn may_see_all_consumers(&self, namespace: &str, stream: &str) -> bool {
+        self.allows(Permission::any_of(
+            &[Action::Observe, Action::Manage],
+            namespace,
+            stream,
+        )) || self.allows(Permission::on(Action::Consume, namespace, stream, Subjects::All))
+    }
+
     /// Returns `true` if the caller may see at least one possible Kafka group of a stream.
     pub fn may_see_groups(&self, namespace: &str, stream: &str) -> bool {
         let any_subject = Permission::any_of(&[Action::Observe, Action::Manage], namespace, stream);

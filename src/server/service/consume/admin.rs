@@ -313,6 +313,61 @@ impl ConsumerHandler {
         }
     }
 
+    /// Returns up to `max` of the [names](Self::consumer_names) from position `offset`, and the number of all names.
+    #[boxed]
+    pub async fn consumer_name_page(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        stream: &str,
+        offset: usize,
+        max: usize,
+    ) -> Result<(Vec<String>, usize), ServiceError> {
+        self.admission
+            .ensure_member(context, Permission::visible(namespace, stream))?;
+        // The leader's positions and total include the consumers that are hidden from other callers.
+        if context.may_see_all_consumers(namespace, stream)
+            && let Some(page) = self.query_name_page(namespace, stream, offset, max).await?
+        {
+            return Ok(page);
+        }
+        let names = self.consumer_names(context, namespace, stream).await?;
+        let total = names.len();
+        Ok((names.into_iter().skip(offset).take(max).collect(), total))
+    }
+
+    /// Returns `None` if the leader cannot list from an offset.
+    async fn query_name_page(
+        &self,
+        namespace: &str,
+        stream: &str,
+        offset: usize,
+        max: usize,
+    ) -> Result<Option<(Vec<String>, usize)>, ServiceError> {
+        let mut names = Vec::<String>::new();
+        let mut total = None::<u64>;
+        loop {
+            let count = (max - names.len()).min(RECORDS_PER_QUERY as usize);
+            // Later queries continue by name, so that a concurrent creation cannot repeat a name.
+            let query = pb::RelayConsumerLook {
+                offset: names.is_empty().then_some(offset as u64),
+                after: names.last().cloned().unwrap_or_default(),
+                max: count as u32,
+                is_brief: true,
+                ..Default::default()
+            };
+            let (.., page) = self.directory.first_shard_response((namespace, stream), query).await?;
+            total = total.or(page.total);
+            let Some(total) = total else { return Ok(None) };
+            let is_last = page.consumers.len() < count;
+            let specs = page.consumers.into_iter().filter_map(|report| report.consumer?.spec);
+            names.extend(specs.map(|spec| spec.name));
+            if is_last || names.len() >= max {
+                return Ok(Some((names, total as usize)));
+            }
+        }
+    }
+
     pub(super) async fn await_standby(&self, resolved: &ResolvedConsumer) -> Result<(), ServiceError> {
         let need = StandbyNeed::Consumer(&resolved.record);
         self.resolver.await_standby(&resolved.stream, need).await

@@ -115,6 +115,16 @@ impl ConsumerDirectory {
         (namespace, stream): (&str, &str),
         look: pb::RelayConsumerLook,
     ) -> Result<(Arc<StreamView>, Vec<ShardAccess>, Vec<pb::ConsumerFigures>), ServiceError> {
+        let (stream, shards, found) = self.first_shard_response((namespace, stream), look).await?;
+        Ok((stream, shards, found.consumers))
+    }
+
+    /// Like [`query_first_shard`](Self::query_first_shard), but returns the whole response.
+    pub async fn first_shard_response(
+        &self,
+        (namespace, stream): (&str, &str),
+        look: pb::RelayConsumerLook,
+    ) -> Result<(Arc<StreamView>, Vec<ShardAccess>, pb::RelayConsumers), ServiceError> {
         let mut retries = 0;
         loop {
             let stream = self.resolver.stream(namespace, stream).await?;
@@ -123,7 +133,7 @@ impl ConsumerDirectory {
                 .query_consumers(shards.first().ok_or_else(unexpected)?, look.clone())
                 .await
             {
-                Ok(found) => return Ok((stream, shards, found.consumers)),
+                Ok(found) => return Ok((stream, shards, found)),
                 Err(error) => self.resolver.refresh_view_or_fail(error, &mut retries).await?,
             }
         }

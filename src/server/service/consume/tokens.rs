@@ -52,6 +52,8 @@ fn parse_tokens(acks: &[v1::TokenAck]) -> Result<Vec<AckToken>, ServiceError> {
 pub(super) struct TokenIssuer {
     template: AckToken,
     origin: Token,
+    /// The most recent token of each shard.
+    by_shard: BTreeMap<u32, AckToken>,
 }
 
 impl TokenIssuer {
@@ -70,17 +72,18 @@ impl TokenIssuer {
                 ..AckToken::default()
             },
             origin: resume::decode(resume_token)?.unwrap_or_default(),
+            by_shard: BTreeMap::new(),
         })
     }
 
-    pub fn issue(&self, message: &v1::StoredMessage, attempt: u32) -> String {
-        let token = AckToken {
+    pub fn issue(&mut self, message: &v1::StoredMessage, attempt: u32) -> String {
+        let token = self.by_shard.entry(message.shard).or_insert_with(|| AckToken {
             resume_token: self.origin.for_shard(message.shard as usize).encode_to_vec().into(),
             shard: message.shard,
-            sequence: message.sequence,
-            attempt,
             ..self.template.clone()
-        };
+        });
+        token.sequence = message.sequence;
+        token.attempt = attempt;
         token.to_text()
     }
 }
@@ -105,7 +108,7 @@ impl DeliveryHandler {
         };
         let (mut response, memory) = self.serve_call(context, &request, call).await?;
         let names = (&*request.namespace, &*request.stream, &*request.consumer);
-        let tokens = TokenIssuer::new(names, &response.resume_token, call.id)?;
+        let mut tokens = TokenIssuer::new(names, &response.resume_token, call.id)?;
         for pulled in &mut response.messages {
             if let Some(delivery) = &pulled.delivery
                 && let Some(message) = &delivery.message
@@ -197,5 +200,26 @@ impl DeliveryHandler {
             });
         }
         Ok(current)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{AckToken, Bytes, TokenIssuer, v1};
+
+    #[test]
+    fn token_is_prepared_once_per_shard() {
+        let mut issuer = TokenIssuer::new(("default", "jobs", "workers"), &Bytes::new(), 7).unwrap();
+        for (shard, sequence, attempt) in [(0, 5, 2), (3, 1, 1), (0, 6, 1), (3, 2, 4)] {
+            let message = v1::StoredMessage {
+                shard,
+                sequence,
+                ..Default::default()
+            };
+            let token = AckToken::parse(&issuer.issue(&message, attempt)).unwrap();
+            assert_eq!((token.shard, token.sequence, token.attempt), (shard, sequence, attempt));
+            assert_eq!((token.names(), token.request), (("default", "jobs", "workers"), 7));
+        }
+        assert_eq!(issuer.by_shard.len(), 2);
     }
 }

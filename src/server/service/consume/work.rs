@@ -247,7 +247,7 @@ impl Worker {
             } else {
                 let ack_token = self
                     .tokens
-                    .as_ref()
+                    .as_mut()
                     .map(|tokens| tokens.issue(&message, delivery.attempt));
                 let ack_token = ack_token.unwrap_or_default();
                 self.last_job += 1;
