@@ -20,7 +20,7 @@ use super::output::{self, Format, FormatArg};
 use super::scheduled::Scheduled;
 use super::stream::messages::explain_unmatched_filters;
 use super::suggest;
-use super::units::{self, Begin, Position, show_count};
+use super::units::{self, Begin, Position, show_count, show_quantity};
 use crate::client::model::micros;
 use crate::client::proto::{ConsumerSpec, MessagePosition, RetentionPolicy};
 use crate::client::{Client, StoredMessage};
@@ -180,15 +180,17 @@ async fn positions(client: &Client, stream: &str, given: &[Position]) -> Result<
             format!("stream {stream} has several shards, so give each message as SHARD:SEQUENCE, such as 0:17");
         return Err(Failure::usage(message));
     }
-    let positions = given.iter().map(|position| MessagePosition {
+    let mut positions = Vec::from_iter(given.iter().map(|position| MessagePosition {
         shard: position.shard.unwrap_or(0),
         sequence: position.sequence,
-    });
-    Ok(positions.collect())
+    }));
+    positions.sort_unstable_by_key(|position| (position.shard, position.sequence));
+    positions.dedup();
+    Ok(positions)
 }
 
-/// Fails if some of the requested messages were not dead letters.
-fn all_found(named: u64, settled: u64) -> Result<(), Failure> {
+/// Fails if some of the requested messages were not dead letters. `verb` says what happened to the others.
+fn all_found(named: u64, settled: u64, verb: &str) -> Result<(), Failure> {
     if settled >= named {
         return Ok(());
     }
@@ -200,7 +202,11 @@ fn all_found(named: u64, settled: u64) -> Result<(), Failure> {
             show_count(named)
         ),
     };
-    Err(Failure::new(Exit::NotFound, what).hint("`mainstem consumer dlq ls` lists them"))
+    let mut failure = Failure::new(Exit::NotFound, what).hint("`mainstem consumer dlq ls` lists them");
+    if settled > 0 {
+        failure.outcome = format!("{verb} {}", show_quantity(settled, "dead letter")).into();
+    }
+    Err(failure)
 }
 
 async fn print_dead_letters(
@@ -435,12 +441,12 @@ impl ConsumerArgs {
                 print_dead_letters(&client, &which, &payloads, jsonl).await
             }
             ConsumerCommand::Dlq(DlqCommand::Replay { which, letters }) => {
-                let named = letters.len() as u64;
                 let letters = positions(&client, &which.stream, &letters).await?;
+                let named = letters.len() as u64;
                 let settled = client
                     .settle_dead_letters(&which.stream, &which.name, letters, false)
                     .await?;
-                all_found(named, settled)?;
+                all_found(named, settled, "replayed")?;
                 output::line(format!("{} messages will be redelivered", show_count(settled)))
             }
             ConsumerCommand::Dlq(DlqCommand::Rm {
@@ -449,8 +455,8 @@ impl ConsumerArgs {
                 all,
                 yes,
             }) => {
-                let named = letters.len() as u64;
                 let letters = positions(&client, &which.stream, &letters).await?;
+                let named = letters.len() as u64;
                 let amount = if all { "all".to_owned() } else { show_count(named) };
                 confirm(yes, &format!("Drop {amount} dead letters of {}?", which.name))?;
                 let settled = if all {
@@ -460,7 +466,7 @@ impl ConsumerArgs {
                         .settle_dead_letters(&which.stream, &which.name, letters, true)
                         .await?
                 };
-                all_found(named, settled)?;
+                all_found(named, settled, "dropped")?;
                 output::line(format!("dropped {} dead letters", show_count(settled)))
             }
         }

@@ -55,7 +55,13 @@ async fn retried_skipped_replayed_and_dropped_messages_are_named() {
     fraud.run("consumer dlq replay payments fraud");
     let again = worker.pull("payments", "fraud", 3).await.unwrap();
     worker.terminate(&again, "").await.unwrap();
-    fraud.run("consumer dlq rm payments fraud 0:3 0:1 --yes");
+    let error = fraud
+        .try_run("consumer dlq rm payments fraud 0:3 0:1 0:20 0:1 --yes")
+        .unwrap_err();
+    assert!(
+        error.contains("1 of these 3") && error.contains("dropped 2 dead letters"),
+        "{error}"
+    );
 
     let expected = [
         ("message.retry", "0:1"),

@@ -6,7 +6,7 @@
 //! A separate stream for dead letters would need a transaction across two Raft groups, and losing that stream would
 //! lose the dead letters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use prost::Message as _;
@@ -255,6 +255,7 @@ impl DeadLetterHandler {
 
     /// Replays or drops dead letters. Adds the number that were replayed or dropped to `settled`, even if a later step
     /// fails. The audit log receives the letters of each step first, so a request for all letters names them too.
+    /// Listed messages that are not dead letters are ignored, and are not audited.
     async fn settle_letters(
         &self,
         context: &RequestContext,
@@ -262,9 +263,9 @@ impl DeadLetterHandler {
         request: &v1::SettleDeadLettersRequest,
         settled: &mut u64,
     ) -> Result<(), ServiceError> {
-        let mut named: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
+        let mut named: BTreeMap<u32, BTreeSet<u64>> = BTreeMap::new();
         for letter in &request.letters {
-            named.entry(letter.shard).or_default().extend([letter.sequence, 1]);
+            named.entry(letter.shard).or_default().insert(letter.sequence);
         }
         if request.letters.len() > NAMED_MAX {
             let what =
@@ -277,19 +278,37 @@ impl DeadLetterHandler {
             (SettledKind::Revived, "dead_letters.replay")
         };
         for access in &resolved.shards {
+            let listed = named.get(&access.place.index);
+            if listed.is_none() && !named.is_empty() {
+                continue;
+            }
             // Move only forward, so that replayed messages that become dead letters again are left alone.
             let mut from = 1;
             loop {
-                let ranges = if request.letters.is_empty() {
-                    Claimed::from_numbers(&self.dead_letters(resolved, access, from).await?.dead)
-                } else {
-                    Vec::new()
-                };
-                from = ranges.last().map_or(from, |last| last.first.get() + last.count);
-                let mut ranges: Vec<u64> = ranges.iter().flat_map(|run| [run.first.get(), run.count]).collect();
-                ranges.extend(named.remove(&access.place.index).unwrap_or_default());
-                if ranges.is_empty() {
+                if let Some(listed) = listed {
+                    let Some(next) = listed.range(from..).next() else {
+                        break;
+                    };
+                    from = *next;
+                }
+                let dead = Claimed::from_numbers(&self.dead_letters(resolved, access, from).await?.dead);
+                let Some(last) = dead.last() else {
                     break;
+                };
+                let mut ranges: Vec<u64> = Vec::new();
+                for run in &dead {
+                    let (first, end) = (run.first.get(), run.first.get() + run.count);
+                    match listed {
+                        Some(listed) => {
+                            let found = listed.range(first.max(from)..).take_while(|sequence| **sequence < end);
+                            ranges.extend(found.flat_map(|sequence| [*sequence, 1]));
+                        }
+                        None => ranges.extend([first, run.count]),
+                    }
+                }
+                from = last.first.get() + last.count;
+                if ranges.is_empty() {
+                    continue;
                 }
                 self.audit
                     .record_messages(context, action, resolved.audit_target(), access.place.index, &ranges)
