@@ -13,7 +13,7 @@
 use std::fmt;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
+use base64::engine::general_purpose::STANDARD_PAD_INDIFFERENT as BASE64;
 use data_encoding::HEXLOWER;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -64,7 +64,7 @@ pub(super) fn key_id_of(sealed: &[u8]) -> Option<String> {
 }
 
 impl EncryptionKey {
-    /// Parses the content of a key file, which is 32 bytes in base64.
+    /// Parses the content of a key file, which is 32 bytes in base64, with or without padding.
     pub fn parse(text: &str) -> Result<Self, Error> {
         let bytes = BASE64.decode(text.trim()).unwrap_or_default();
         Self::from_bytes(&bytes).ok_or(Error::InvalidEncryptionKey)
@@ -193,6 +193,8 @@ mod tests {
     fn key_file_holds_exactly_32_bytes() {
         let padded = EncryptionKey::parse(&format!(" {KEY}\r\n")).expect("a valid key");
         assert_eq!(format!("{padded:?}"), format!("EncryptionKey({})", key().id()));
+        let unpadded = EncryptionKey::parse(KEY.trim_end_matches('=')).expect("a valid key");
+        assert_eq!(unpadded.id(), key().id());
         let hexadecimal = "ab".repeat(32);
         for text in ["", "correct horse battery staple", &KEY[4..], hexadecimal.as_str()] {
             assert!(EncryptionKey::parse(text).is_err(), "{text}");

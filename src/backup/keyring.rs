@@ -130,10 +130,13 @@ impl Keyring {
     }
 
     pub(super) fn open(&self, name: &str, sealed: &[u8]) -> Result<Vec<u8>, Damage> {
-        let id = key_id_of(sealed);
-        let data_key = self.data_keys.iter().find(|key| Some(key.id()) == id);
-        let plaintext = data_key.and_then(|key| key.open(name, sealed));
-        plaintext.ok_or_else(|| Damage::Authentication(name.to_owned()))
+        let unauthentic = || Damage::Authentication(name.to_owned());
+        let id = key_id_of(sealed).ok_or_else(unauthentic)?;
+        let Some(data_key) = self.data_keys.iter().find(|key| key.id() == id) else {
+            let key = name.to_owned();
+            return Err(Damage::UnknownDataKey { key, id });
+        };
+        data_key.open(name, sealed).ok_or_else(unauthentic)
     }
 
     /// Returns whether an object names a data key that only another user's key unwraps.
@@ -187,12 +190,14 @@ pub(super) async fn prepare_run(store: &Store) -> Result<(), Error> {
 
 /// Replaces the key with which `store` was opened. Waits for running backups, and fails with [`Error::Stopped`] if `stop`
 /// completes. After an interruption, at least one of the two keys opens the location.
+///
+/// Also retires any other key that wraps the same data keys, which an interrupted rotation can leave behind.
 pub async fn rotate_key(store: &Store, new_key: &EncryptionKey, stop: impl Future<Output = ()>) -> Result<(), Error> {
     let Some(opened) = store.keyring() else {
         return Err(Error::NotEncrypted(store.location.clone()));
     };
-    let old_id = opened.user_key.id();
-    if old_id == new_key.id() {
+    let (old_id, new_id) = (opened.user_key.id(), new_key.id());
+    if old_id == new_id {
         return Err(Error::SameKey);
     }
     let lease = Lease::new(store, Purpose::RotateKey);
@@ -201,10 +206,14 @@ pub async fn rotate_key(store: &Store, new_key: &EncryptionKey, stop: impl Futur
         write_wrapped(store, new_key, &old.data_keys).await?;
         // An old wrapped key is deleted only after its replacement has been read back.
         let new = Keyring::reload(store, new_key).await?;
-        let rewrapped = BTreeSet::from_iter(new.data_keys.iter().map(EncryptionKey::id));
-        for name in store.keys(PREFIX, None).await? {
+        let ids = |keyring: &Keyring| BTreeSet::from_iter(keyring.data_keys.iter().map(EncryptionKey::id));
+        let rewrapped = &ids(&old) & &ids(&new);
+        let mut names = store.keys(PREFIX, None).await?;
+        // The old key's copies are deleted last, because a repeated command needs them to finish the rotation.
+        names.sort_by_key(|name| WrappedKey::parse(name).is_some_and(|key| key.user_key_id == old_id));
+        for name in names {
             let wrapped = WrappedKey::parse(unfinished_key(&name).unwrap_or(&name));
-            if wrapped.is_some_and(|key| key.user_key_id == old_id && rewrapped.contains(&key.data_key_id)) {
+            if wrapped.is_some_and(|key| key.user_key_id != new_id && rewrapped.contains(&key.data_key_id)) {
                 lease.check()?;
                 store.delete(&name).await?;
             }
@@ -314,8 +323,39 @@ mod tests {
         fs::remove_dir_all(vault.0.path().join(PREFIX)).unwrap();
         assert!(matches!(vault.create(Some(&key)).await, Err(Error::DataKeyLost(_))));
         let plain = vault.create(None).await.unwrap();
-        let newest = RunId::newest(&plain, "nightly", None).await;
-        assert!(matches!(newest, Err(Error::KeyRequired(_))));
+        for name in ["nightly", "other"] {
+            let newest = RunId::newest(&plain, name, None).await;
+            assert!(matches!(newest, Err(Error::KeyRequired(_))), "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn rotation_retires_the_key_that_an_interrupted_rotation_left() {
+        let vault = Vault::new();
+        let [first, second, third] = [(); 3].map(|()| EncryptionKey::generate());
+        let store = vault.create(Some(&first)).await.unwrap();
+        write_wrapped(&store, &second, &store.keyring().unwrap().data_keys)
+            .await
+            .unwrap();
+        let store = vault.open(Some(&second)).await.unwrap();
+        rotate_key(&store, &third, pending()).await.unwrap();
+        assert!(matches!(vault.open(Some(&first)).await, Err(Error::WrongKey(_))));
+        assert_eq!(vault.wrapped_keys().len(), COPIES.len());
+        vault.open(Some(&third)).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn unknown_data_key_is_named() {
+        let vault = Vault::new();
+        let store = vault.create(Some(&EncryptionKey::generate())).await.unwrap();
+        let foreign = EncryptionKey::generate();
+        let damage = store.unseal("name", foreign.seal("name", b"{}").into()).unwrap_err();
+        assert!(
+            damage
+                .to_string()
+                .contains(&format!("unknown data key {}", foreign.id())),
+            "{damage}"
+        );
     }
 
     #[tokio::test]

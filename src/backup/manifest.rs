@@ -224,16 +224,26 @@ impl RunId {
     }
 
     /// Returns the newest run of a backup. The ID of a `recent` run shortens the listing, and need not exist.
+    ///
+    /// Before the first run of an unencrypted backup, fails if any other backup in the location is encrypted. This
+    /// detects an encrypted location that has lost its wrapped keys.
     pub(super) async fn newest(store: &Store, name: &str, recent: Option<&str>) -> Result<Option<RunId>, Error> {
         let directory = format!("{PREFIX}/{name}");
         let mut after = recent.map(|run| format!("{directory}/{run}"));
         loop {
             let keys = store.keys(&directory, after.as_deref()).await?;
             let newest = Self::parse_listing(store, &keys)?.pop();
-            if newest.is_some() || after.take().is_none() {
+            if newest.is_some() {
                 return Ok(newest);
             }
+            if after.take().is_none() {
+                break;
+            }
         }
+        if !store.is_encrypted() {
+            Self::list(store).await?;
+        }
+        Ok(None)
     }
 
     /// Formats a time as the ID of a run.

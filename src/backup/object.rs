@@ -50,6 +50,11 @@ pub enum Damage {
     Digest(String),
     #[error("{0} fails authentication: it was corrupted, replaced or renamed")]
     Authentication(String),
+    #[error(
+        "{key} names the unknown data key {id}: encryption-keys/ is incomplete or from another location, or the object's \
+         header is corrupted"
+    )]
+    UnknownDataKey { key: String, id: String },
     #[error("{0} is not encrypted, so it cannot be authenticated")]
     Unencrypted(String),
     #[error("{key} cannot be decoded: {cause}")]

@@ -6,17 +6,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mainstem_client::proto::{AccessBackup, BackupPiece};
 
 use super::checkpoint::{self, PartialRun};
 use super::lease::{self, Lease, Purpose};
-use super::manifest::{self, RunId};
+use super::manifest::{self, Manifest, RunId};
 use super::object::Inventory;
 use super::store::Store;
-use super::{CONCURRENCY, CONCURRENT_REQUESTS_MAX, ClusterRuns, Error};
+use super::{CONCURRENCY, CONCURRENT_REQUESTS_MAX, ClusterRuns, Damage, Error};
 use mainstem_objects::directory::unfinished_key;
 
 /// The objects of an interrupted run are kept for this long, so that the next run can continue it.
 const CHECKPOINT_LIFETIME: Duration = Duration::from_hours(7 * 24);
+
+/// The name of a backup, and the ID of the cluster that wrote it.
+type Origin = (String, String);
 
 /// A set of runs to delete, together with the objects that no remaining run needs.
 #[derive(Debug)]
@@ -100,7 +104,7 @@ impl Prune {
 }
 
 /// Returns the objects that no run needs, apart from the runs in `expired`. Unless those are named, fails if all
-/// remaining runs of their backup have a missing or truncated object.
+/// remaining runs of their backup are damaged.
 async fn unused_objects(store: &Store, expired: &[RunId], is_named: bool) -> Result<Inventory, Error> {
     let stored = Inventory::list(store).await?;
     let mut unused = Inventory(stored.0.clone());
@@ -118,30 +122,97 @@ async fn unused_objects(store: &Store, expired: &[RunId], is_named: bool) -> Res
             .map_err(|e| Error::PruneBlocked(id.clone(), e))
     });
     let mut manifests = manifests.buffered(CONCURRENCY);
-    // The damage of each backup and cluster. `None` means that one of its runs is complete.
-    let mut backups = BTreeMap::new();
+    let mut kept: BTreeMap<Origin, Vec<&RunId>> = BTreeMap::new();
     while let Some((id, manifest)) = manifests.try_next().await? {
-        let mut damage = None;
         for object in manifest.objects() {
             unused.0.remove(&object.key);
-            damage = damage.or_else(|| stored.check(object).err());
         }
-        match damage {
-            Some(damage) => drop(
-                backups
-                    .entry((&id.name, manifest.cluster_id))
-                    .or_insert(Some((id, damage))),
-            ),
-            None => drop(backups.insert((&id.name, manifest.cluster_id), None)),
-        }
+        kept.entry((id.name.clone(), manifest.cluster_id)).or_default().push(id);
     }
-    for (id, damage) in backups.into_values().flatten() {
-        if !is_named && expired.iter().any(|other| other.name == id.name) {
-            return Err(Error::PruneBlocked(id.clone(), damage));
+    if !is_named {
+        for (origin, common) in common_objects(store, &expired).await? {
+            if let Some(runs) = kept.get(&origin) {
+                require_intact_run(store, &stored, runs, common).await?;
+            }
         }
     }
     keep_resumable(store, &remaining, &mut unused).await?;
     Ok(unused)
+}
+
+/// Returns, for each backup and cluster, the keys of the objects that all of its runs in `runs` need.
+async fn common_objects(store: &Store, runs: &BTreeSet<&RunId>) -> Result<BTreeMap<Origin, BTreeSet<String>>, Error> {
+    let manifests = stream::iter(runs).map(|id| async move { id.inspect(store).await.map(|manifest| (id, manifest)) });
+    let mut manifests = manifests.buffered(CONCURRENCY);
+    let mut common: BTreeMap<Origin, BTreeSet<String>> = BTreeMap::new();
+    while let Some((id, manifest)) = manifests.try_next().await? {
+        // A concurrent prune may have deleted the run.
+        let Ok(manifest) = manifest else {
+            continue;
+        };
+        let keys = BTreeSet::from_iter(manifest.objects().map(|object| object.key.clone()));
+        common
+            .entry((id.name.clone(), manifest.cluster_id))
+            .and_modify(|common| common.retain(|key| keys.contains(key)))
+            .or_insert(keys);
+    }
+    Ok(common)
+}
+
+/// Fails if all `runs`, which are sorted from oldest to newest, are damaged.
+///
+/// The objects in `exempt` are checked only by size. Every expired run needs them, so keeping those runs would not help.
+/// The oldest run shares the most objects with the expired runs, so a prune usually reads only as much as those runs added.
+async fn require_intact_run(
+    store: &Store,
+    stored: &Inventory,
+    runs: &[&RunId],
+    mut exempt: BTreeSet<String>,
+) -> Result<(), Error> {
+    let (mut damaged, mut blocked) = (BTreeSet::<String>::new(), None);
+    for &id in runs {
+        let manifest = id.read(store).await?;
+        if manifest.objects().any(|object| damaged.contains(&object.key)) {
+            continue;
+        }
+        let Some((key, damage)) = find_damage(store, stored, &manifest, &mut exempt).await? else {
+            return Ok(());
+        };
+        damaged.insert(key);
+        blocked = blocked.or_else(|| Some(Error::PruneBlocked(id.clone(), damage)));
+    }
+    blocked.map_or(Ok(()), Err)
+}
+
+/// Returns the key and the damage of an unusable object. Reads the objects that are not in `exempt`, and adds the intact ones.
+async fn find_damage(
+    store: &Store,
+    stored: &Inventory,
+    manifest: &Manifest,
+    exempt: &mut BTreeSet<String>,
+) -> Result<Option<(String, Damage)>, Error> {
+    for object in manifest.objects() {
+        if let Err(damage) = stored.check(object) {
+            return Ok(Some((object.key.clone(), damage)));
+        }
+    }
+    let unread = Vec::from_iter(manifest.objects().filter(|object| !exempt.contains(&object.key)));
+    let reads = stream::iter(unread).map(|object| async move {
+        let damage = if manifest.access.as_ref() == Some(object) {
+            object.inspect::<AccessBackup>(store).await?.err()
+        } else {
+            object.inspect::<BackupPiece>(store).await?.err()
+        };
+        Ok::<_, Error>((object.key.clone(), damage))
+    });
+    let mut reads = reads.buffer_unordered(CONCURRENCY);
+    while let Some((key, damage)) = reads.try_next().await? {
+        if let Some(damage) = damage {
+            return Ok(Some((key, damage)));
+        }
+        exempt.insert(key);
+    }
+    Ok(None)
 }
 
 /// Removes the objects of resumable runs from `unused`, and adds the obsolete checkpoints.

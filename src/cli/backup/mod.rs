@@ -86,8 +86,8 @@ enum BackupCommand {
     /// Delete old runs, and the objects that no remaining run needs; needs no server
     ///
     /// The objects of an interrupted run are kept for 7 days, or until a later run completes. The command fails if every
-    /// remaining run has a missing or truncated object, but it does not read the objects. Prunes and runs in one location
-    /// wait for each other. A killed command delays the others for up to 10 minutes.
+    /// remaining run is damaged; it reads only the objects that some expired run does not share. Prunes and runs in one
+    /// location wait for each other. A killed command delays the others for up to 10 minutes.
     Prune(prune::PruneArgs),
     /// Replace the encryption key of a location; needs no server
     ///

@@ -9,7 +9,7 @@ use mainstem_backup::{
     Backup, ClusterRuns, Error, Location, Prune, RunId, Store, backup_name, location, other_namespaces,
 };
 
-use super::encryption::read_key;
+use super::encryption::KeySource;
 use super::list::stream_table;
 use super::{print_event, rate, until_signal};
 use crate::access::is_admin;
@@ -107,9 +107,12 @@ async fn can_export_users(client: &Client, caller: &WhoAmIResponse) -> Result<bo
 impl RunArgs {
     pub(super) async fn run(self, connect: &Connect, globals: &Globals) -> Result<(), Failure> {
         let client = connect.client(globals)?;
+        let key = self.encryption_key_file.as_deref().map(KeySource::open).transpose()?;
         let mut signals = Signals::watch()?;
         let (Some(every), Some(keep)) = (self.every.filter(|every| !every.is_zero()), self.keep) else {
-            let store = self.run_once(&client, connect, globals, &mut signals).await?;
+            let store = self
+                .run_once(&client, connect, globals, key.as_ref(), &mut signals)
+                .await?;
             if let Some(keep) = self.keep {
                 self.prune(&client, &store, keep, &mut signals)
                     .await
@@ -121,7 +124,9 @@ impl RunArgs {
         loop {
             let started = Instant::now();
             let round = async {
-                let store = self.run_once(&client, connect, globals, &mut signals).await?;
+                let store = self
+                    .run_once(&client, connect, globals, key.as_ref(), &mut signals)
+                    .await?;
                 has_succeeded = true;
                 let is_due = pruned.is_none_or(|at| at.elapsed() >= keep / PRUNES_PER_KEEP);
                 if is_due
@@ -195,9 +200,10 @@ impl RunArgs {
         client: &Client,
         connect: &Connect,
         globals: &Globals,
+        key: Option<&KeySource>,
         signals: &mut Signals,
     ) -> Result<Store, Failure> {
-        let key = self.encryption_key_file.as_deref().map(read_key).transpose()?;
+        let key = key.map(KeySource::key).transpose()?;
         let recorded = match client.backups().await {
             Ok(response) => response.backups,
             Err(e) if e.is_access_denied() && self.every.is_some() => Vec::new(),

@@ -72,6 +72,30 @@ async fn damaged_backup_never_yields_a_usable_stream_and_the_restore_resumes_aft
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn prune_keeps_the_last_intact_run_if_later_runs_share_a_corrupted_object() {
+    let node = start_node().await;
+    let shell = Shell::new(&node);
+    shell.ok("stream create orders");
+    shell.ok("pub orders one");
+    let intact = shell.json(RUN);
+    shell.ok("pub orders two");
+    shell.ok(&format!("{RUN} --full"));
+    let is_full_copy = |path: &std::path::PathBuf| path.file_name().unwrap().to_str().unwrap().starts_with("1-3-");
+    let segment = shell.files("data").into_iter().find(is_full_copy).unwrap();
+    let mut content = fs::read(&segment).unwrap();
+    *content.last_mut().unwrap() ^= 1;
+    fs::write(&segment, content).unwrap();
+
+    shell.fails(1, &format!("{RUN} --keep 0s"), "does not match its SHA-256 digest");
+    shell.ok(&format!("{RESTORE} --run {}", intact["run"].as_str().unwrap()));
+
+    shell.ok("pub orders three");
+    shell.ok(&format!("{RUN} --full"));
+    shell.ok("backup prune --from vault --keep-last 2 --yes");
+    assert_eq!(shell.files("runs").len(), 2, "one intact run is enough");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn interrupted_run_leaves_no_run_and_prune_removes_only_unused_objects() {
     let node = start_node().await;
     let shell = Shell::new(&node);
