@@ -183,7 +183,8 @@ impl LockArgs {
                 let message = format!("lost lock {}, so the command was stopped", self.name);
                 return Err(match lock.renewal_error() {
                     Some(error) if error.is_access_denied() => Failure::new(Exit::Denied, format!("{message}: {error}")),
-                    Some(_) | None => Failure::new(Exit::Unavailable, message),
+                    Some(error) => Failure::new(Exit::Unavailable, format!("{message}: {error}")),
+                    None => Failure::new(Exit::Unavailable, format!("{message}: its lease was not renewed in time")),
                 });
             }
             ask = signals.next() => {

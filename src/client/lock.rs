@@ -138,6 +138,7 @@ impl LeaseKeeper {
         mut released: oneshot::Receiver<oneshot::Sender<Result<(), ClientError>>>,
     ) {
         let mut next = self.renewed + self.lease / RENEWALS_PER_LEASE;
+        let mut last_error = None;
         let error = loop {
             tokio::select! {
                 done = &mut released => {
@@ -152,13 +153,18 @@ impl LeaseKeeper {
             let started = Instant::now();
             let deadline = self.renewed + self.lease * 2 / 3;
             match timeout_at(deadline, self.renew()).await {
-                Ok(Ok(true)) => (self.renewed, next) = (started, started + self.lease / RENEWALS_PER_LEASE),
+                Ok(Ok(true)) => {
+                    (self.renewed, next) = (started, started + self.lease / RENEWALS_PER_LEASE);
+                    last_error = None;
+                }
                 // Retry, because a leader election may finish in time.
                 Ok(Err(error)) if started < deadline && !error.is_access_denied() => {
                     next = started + self.lease / RETRIES_PER_LEASE;
+                    last_error = Some(error);
                 }
                 Ok(Err(error)) => break Some(error),
-                Ok(Ok(false)) | Err(_) => break None,
+                Ok(Ok(false)) => break None,
+                Err(_) => break last_error,
             }
         };
         lose.send_replace(LeaseState::Lost(error));
@@ -230,7 +236,7 @@ impl Lock {
     }
 
     /// Returns the error that made the last renewal fail, such as a revoked key. Returns `None` while the lock is held,
-    /// and if it was lost to a timeout or to another client.
+    /// and if it was lost to another client, or to a timeout without an earlier error.
     pub fn renewal_error(&self) -> Option<ClientError> {
         match &*self.state.borrow() {
             LeaseState::Held => None,

@@ -41,7 +41,7 @@ enum IssuerCommand {
     /// Two issuers can have the same URL, as Kubernetes clusters often do. A token belongs to the first by name whose keys
     /// and audience it matches.
     #[command(visible_alias = "create")]
-    Add(Box<SetArgs>),
+    Add(Box<AddArgs>),
     /// List issuers
     #[command(visible_alias = "list")]
     Ls(FormatArg),
@@ -57,7 +57,7 @@ enum IssuerCommand {
     Edit(Box<EditArgs>),
     /// Remove an issuer and end the sessions of its tokens; exits with 10 if a node does not confirm the change
     ///
-    /// Users keep their token matches, which apply to any later issuer with this name.
+    /// Users keep their token matches, so adding another issuer with this name needs confirmation.
     #[command(visible_alias = "delete")]
     Rm {
         /// Issuer name
@@ -120,6 +120,15 @@ struct SetArgs {
     scope: Option<Vec<String>>,
     #[command(flatten)]
     format: FormatArg,
+}
+
+#[derive(Debug, Args)]
+struct AddArgs {
+    #[command(flatten)]
+    settings: SetArgs,
+    /// Do not ask for confirmation if users have token matches of an earlier issuer with this name
+    #[arg(long, short = 'y')]
+    yes: bool,
 }
 
 #[derive(Debug, Args)]
@@ -243,13 +252,34 @@ impl IssuerArgs {
     }
 }
 
-async fn add(client: &Client, args: SetArgs) -> Result<(), Failure> {
+/// Returns the users of this cluster who have a token match for `issuer`. The matches of carried users apply only after
+/// an administrator has set `carried_from`.
+pub(crate) async fn matched_users(client: &Client, issuer: &str) -> Result<Vec<String>, Failure> {
+    let mut users = client.list_users().await?;
+    users.retain(|user| {
+        let mut tokens = user.credentials.iter().filter_map(show::token_match);
+        !user.name.contains('/') && tokens.any(|token| token.issuer == issuer)
+    });
+    Ok(users.into_iter().map(|user| user.name).collect())
+}
+
+async fn add(client: &Client, args: AddArgs) -> Result<(), Failure> {
+    let AddArgs { settings: args, yes } = args;
     let (name, format) = (args.name.clone(), args.format.format);
     let mut issuer = Issuer {
         name: name.clone(),
         ..Issuer::default()
     };
     args.apply(&mut issuer)?;
+    if client.list_issuers().await?.iter().all(|known| known.name != name) {
+        let users = matched_users(client, &name).await?.join(", ");
+        if !users.is_empty() {
+            let question = format!(
+                "Let this provider select the users who have token matches of an earlier issuer {name} ({users})?"
+            );
+            confirm(yes, &question)?;
+        }
+    }
     let response = client.add_issuer(issuer).await?;
     output::status(if response.existed {
         format!("issuer {name} already exists with these settings")

@@ -16,7 +16,7 @@ mod user;
 use std::time::Duration;
 
 pub(super) use grant::GrantArgs;
-pub(super) use issuer::{IssuerArgs, sort_group_roles};
+pub(super) use issuer::{IssuerArgs, matched_users, sort_group_roles};
 pub(super) use key::KeyArgs;
 pub(super) use mode::AccessArgs;
 pub(super) use quota::QuotaArgs;

@@ -8,7 +8,7 @@ use toml_writer::ToTomlKey as _;
 use super::file::{Key, Rights};
 use super::plan::Planner;
 use super::step::Action;
-use crate::access::{sort_group_roles, token_match};
+use crate::access::{matched_users, sort_group_roles, token_match};
 use crate::client::model::micros;
 use crate::client::proto::{self, GroupRole, Issuer, TokenMatch, credential::Kind};
 use crate::failure::Failure;
@@ -159,6 +159,20 @@ impl Planner<'_> {
             used.extend(issuer.group_roles.iter().map(|given| given.role.clone()));
             names.insert(issuer.name.clone());
             let current = existing.remove(&issuer.name);
+            if current.is_none() {
+                let mut users = matched_users(self.client, &issuer.name).await?;
+                for (user, rights) in file.sections.users.iter().flatten() {
+                    users.retain(|name| name != user.get_ref() || rights.tokens.is_none());
+                }
+                if !users.is_empty() {
+                    let why = format!(
+                        "users have token matches of an earlier issuer with this name ({}); declare their `tokens`, or \
+                         confirm the matches with `mainstem issuer add`",
+                        users.join(", ")
+                    );
+                    return Err(file.mistake(key, why));
+                }
+            }
             let details = differences(current.as_ref(), &issuer);
             let action = match current {
                 None => Action::AddIssuer(Box::new(issuer)),

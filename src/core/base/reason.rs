@@ -252,7 +252,7 @@ reasons! {
     SUBJECT_NOT_IN_STREAM: InvalidArgument, CannotWork, "The stream does not accept this subject.";
     TIER_UNAVAILABLE: Unavailable, DidNotHappen, "The store for [offloaded messages](../operate/tiering.md#the-store-fails) cannot be used now.";
     TIMED_OUT: DeadlineExceeded, MayHaveHappened, "The client's deadline expired before the request completed.";
-    TOKEN_EXPIRED: Unauthenticated, DidNotHappen, "The token has expired. Retry with a new token.";
+    TOKEN_EXPIRED: Unauthenticated, DidNotHappen, "The token has expired, or its issuer no longer has its signing key. Retry with a new token.";
     TOO_LATE_TO_REPEAT: FailedPrecondition, MayHaveHappened, "An earlier attempt may have been stored, and \
         `duplicate_window` has passed since then. A retry could store a duplicate.";
     TOO_MANY_CONNECTIONS: ResourceExhausted, DidNotHappen, "The node has reached `limits.connections_max`.";

@@ -18,10 +18,23 @@ use crate::wire::v1::{AccessMode, Action};
 /// A client can answer at least this many of its most recent requests without a grant.
 const REPLIES_MAX: usize = 8_192;
 
-/// Returns the consumer that has sent a stored message, or an empty string for an advisory. The server writes the reply
-/// subject of a delivery, which has five numbers after the consumer's name.
+/// Returns the stored consumer that has sent a message, or an empty string for an advisory or an ordered consumer.
+///
+/// The server writes the reply subject of a delivery, which has five numbers after the consumer's name. In the short form,
+/// the time has a stored consumer's tag as its nanoseconds, which are zero only for an ordered consumer.
 pub(super) fn consumer_of<'a>(delivery: &Message<'a>) -> &'a str {
-    let reply = delivery.reply.strip_suffix("._").unwrap_or(delivery.reply);
+    let reply = match delivery.reply.strip_suffix("._") {
+        Some(long_form) => long_form,
+        None if delivery
+            .reply
+            .rsplit('.')
+            .nth(1)
+            .is_some_and(|time| time.ends_with("000")) =>
+        {
+            return "";
+        }
+        None => delivery.reply,
+    };
     reply.rsplit('.').nth(5).unwrap_or_default()
 }
 
@@ -144,10 +157,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_forms_of_an_ack_subject_name_the_consumer() {
+    fn both_forms_of_an_ack_subject_name_only_a_stored_consumer() {
         for (reply, consumer) in [
             ("$JS.ACK.payments.fraud.01.002.3.4.5", "fraud"),
-            ("$JS.ACK._.ab12-1.payments.fraud.1.2.3.4.5._", "fraud"),
+            ("$JS.ACK._.ab12-1.payments.fraud.1.2.3.4000.5._", "fraud"),
+            ("$JS.ACK.payments.ordered.1.2.3.4000.5", ""),
             ("", ""),
         ] {
             let delivery = Message {

@@ -58,7 +58,7 @@ async fn wrong_token_has_a_reason_and_never_becomes_anonymous() {
     }
 
     let for_proxy = provider.sign("pod", json!({"iss": "https://proxy.invalid"}));
-    assert_eq!(who_am_i(&bearer(&admin, &for_proxy)).await.unwrap(), "anonymous");
+    assert_eq!(reason(who_am_i(&bearer(&admin, &for_proxy)).await), BAD);
     assert_eq!(call(&for_proxy).await.status, 403);
     admin.set_mode(AccessMode::Closed).await;
     let error = failure(who_am_i(&bearer(&admin, &for_proxy)).await);
@@ -68,6 +68,14 @@ async fn wrong_token_has_a_reason_and_never_becomes_anonymous() {
     );
 
     admin.update_user("shop", |edit| edit.disabled = Some(true)).await;
+    assert_eq!(reason(who_am_i(&bearer(&admin, &valid)).await), BAD);
+
+    admin.set_mode(AccessMode::Watched).await;
+    let request = v1::DeleteIssuerRequest {
+        name: "sso".into(),
+        ..Default::default()
+    };
+    admin.access().delete_issuer(request).await.unwrap();
     assert_eq!(reason(who_am_i(&bearer(&admin, &valid)).await), BAD);
 }
 
@@ -89,6 +97,7 @@ async fn keys_follow_the_provider_and_survive_its_outage() {
     for _ in 0..20 {
         let error = failure(who_am_i(&bearer(&admin, &old)).await);
         assert!(error.message.contains("not signed with a current key"), "{error:?}");
+        assert_eq!((&*error.reason, &*error.retry), ("TOKEN_EXPIRED", "did_not_happen"));
     }
     assert!((provider.key_requests() - requests) as u64 <= 1 + started.elapsed().as_secs() / 5);
 
@@ -178,6 +187,14 @@ async fn command_line_manages_exports_and_restores_issuers() {
         run(&first, directory.path(), "user whoami --token-file service.jwt").0,
         7
     );
+    write(
+        "issuer.toml",
+        "[issuers.sso]\nurl = 'static'\naudiences = ['mainstem']\n",
+    );
+    for line in [add, "apply issuer.toml"] {
+        let (code, output) = run(&first, directory.path(), line);
+        assert!(code == 2 && output.contains("(shop)"), "{line}: {output}");
+    }
     ok(&first, "apply cluster.toml");
     assert_eq!(
         reason(

@@ -261,7 +261,7 @@ async def test_grants_limit_core_subjects_and_streams(closed: Closed) -> None:
 
 @run
 async def test_grant_names_a_consumer(closed: Closed) -> None:
-    key = closed.run("user create fraud --consume payments/fraud*")
+    key = closed.run("user create fraud --consume payments/fraud* --read payments")
     async with await closed.connect(token=closed.admin_key) as admin, await closed.connect(token=key) as app:
         manager, js = admin.jetstream(timeout=TIMEOUT), app.jetstream(timeout=TIMEOUT)
         await manager.add_stream(name="payments", subjects=["payments"])
@@ -288,4 +288,6 @@ async def test_grant_names_a_consumer(closed: Closed) -> None:
         assert (await subscriptions["fraud-push"].next_msg(TIMEOUT)).data == b"1"
         assert 'subscription to "_inbox.ledger-push"' in await closed.next_error()
         assert subscriptions["ledger-push"].pending_msgs == 0
+        ordered = await js.subscribe("payments", stream="payments", ordered_consumer=True)
+        assert (await ordered.next_msg(TIMEOUT)).data == b"1"
     await asyncio.to_thread(until, lambda: "nats.sign_in" in closed.run("access audit"))

@@ -8,8 +8,9 @@
 //! | Client certificate | Exactly one user lists one of its names. A certificate that no user lists is anonymous. |
 //!
 //! An invalid key is rejected in every mode, so that a typo is noticed before the cluster is closed. Any other
-//! `authorization` header that names no registered issuer may be meant for a proxy, and counts as no credential. A
-//! request from a linked cluster carries a user name instead of a credential.
+//! `authorization` header that names no registered issuer may be meant for a proxy, and counts as no credential. However,
+//! a cluster that has or had an issuer rejects such a token if it is the only credential. A request from a linked
+//! cluster carries a user name instead of a credential.
 //!
 //! A node that has not loaded the catalog does not know the mode. It responds to `GetServerInfo`, and rejects other
 //! requests with `NOT_READY`.
@@ -140,11 +141,14 @@ impl Service {
             context.rights_in(access()?).map_err(reject)?;
         } else if let Some(error) = foreign
             && !context.is_remote()
-            && access()?.mode() == AccessMode::Closed
-            && !context.allows(Permission::Connect)
         {
-            // The request would be denied anyway, but this error names the likely mistake.
-            return Err(reject(error));
+            let access = access()?;
+            // The token's issuer may have been removed.
+            let is_unknown_token = matches!(authorization, Some(Authorization::Token(_))) && access.expects_tokens();
+            // If the request would be denied anyway, this error names the likely mistake.
+            if is_unknown_token || (access.mode() == AccessMode::Closed && !context.allows(Permission::Connect)) {
+                return Err(reject(error));
+            }
         }
         Ok(context)
     }

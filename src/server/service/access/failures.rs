@@ -96,7 +96,11 @@ impl From<CredentialError> for ServiceError {
             reason::AUTHENTICATION_REQUIRED
         } else if matches!(error, CredentialError::Throttled) {
             reason::NOT_READY
-        } else if matches!(error, CredentialError::Token(TokenError::Expired(_))) {
+        } else if matches!(
+            error,
+            CredentialError::Token(TokenError::Expired(_) | TokenError::UnknownKey { .. })
+        ) {
+            // A provider can withdraw a signing key before its clients have their next token.
             reason::TOKEN_EXPIRED
         } else {
             reason::BAD_CREDENTIAL

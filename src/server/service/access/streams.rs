@@ -241,8 +241,9 @@ impl RequestContext {
         self.allows(any_subject.for_any_consumer()) || self.allows(consume.for_any_consumer())
     }
 
-    /// Requires `consume` or `read` for a message that is sent to a NATS subscription. `consumer` is empty unless a
-    /// consumer sends it.
+    /// Checks a message that is sent to a NATS subscription. `consumer` is empty unless a stored consumer sends it.
+    ///
+    /// A stored consumer's delivery uses up an attempt, so it needs `consume`. For other messages, `read` is enough.
     pub fn require_delivery(
         &self,
         namespace: &str,
@@ -251,10 +252,10 @@ impl RequestContext {
         subject: &str,
     ) -> Result<(), ServiceError> {
         let on = |action| Permission::on(action, namespace, stream, Subjects::One(subject));
-        let consume = match consumer {
-            "" => on(Action::Consume),
-            name => on(Action::Consume).for_consumer(name),
-        };
+        let consume = on(Action::Consume);
+        if !consumer.is_empty() {
+            return self.require(consume.for_consumer(consumer));
+        }
         if self.is_granted(consume) || self.is_granted(on(Action::Read)) {
             return Ok(());
         }

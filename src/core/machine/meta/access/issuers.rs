@@ -19,6 +19,7 @@ use crate::wire::internal::v1 as pb;
 use crate::wire::v1;
 
 const REFRESH_INTERVAL_US_MIN: u64 = 1_000_000;
+const WITHDRAWAL_PREFIX: &str = "issuer:";
 
 type Checked = Result<(), MetaRejection>;
 
@@ -28,7 +29,7 @@ fn bad_issuer(why: impl Into<String>) -> MetaRejection {
 
 /// Returns the entry of a removed issuer in the list of withdrawn credentials.
 fn withdrawal(name: &str) -> String {
-    format!("issuer:{name}")
+    format!("{WITHDRAWAL_PREFIX}{name}")
 }
 
 pub(super) fn check_name(name: &str) -> Checked {
@@ -128,6 +129,12 @@ impl AccessView {
     /// Returns all issuers, sorted by name.
     pub fn issuers(&self) -> impl Iterator<Item = &Arc<v1::Issuer>> {
         self.issuers.iter().map(|(_, issuer)| issuer)
+    }
+
+    /// Returns whether the cluster has an issuer, or remembers that it has removed one.
+    pub fn expects_tokens(&self) -> bool {
+        let is_issuer = |entry: &String| entry.starts_with(WITHDRAWAL_PREFIX);
+        self.issuers().next().is_some() || self.record.withdrawn_credentials.iter().any(is_issuer)
     }
 
     /// Looks up the local or carried user who has a token match. The credential may have expired, and its user may be
