@@ -1,4 +1,7 @@
 //! Appends to the active payload file.
+//!
+//! Writes go through the page cache, although new pages are the largest cost of a bulk load. Direct I/O lowers the rate,
+//! and dropping the pages after the fsync gains less than 10 %. With either, readers would wait for the disk.
 
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
