@@ -115,6 +115,7 @@ impl Service {
                 Bearer::Foreign(error) => foreign = Some(error),
             }
         }
+        let is_token = matches!(authorization, Some(Authorization::Token(_)));
         let identified = match (credentials.principal, authorization, credentials.session) {
             (Principal::Cluster { name, caller }, ..) => Ok(identify_forwarded(gate, name, caller)),
             (_, Some(Authorization::Key(key)), _) => {
@@ -144,7 +145,7 @@ impl Service {
         {
             let access = access()?;
             // The token's issuer may have been removed.
-            let is_unknown_token = matches!(authorization, Some(Authorization::Token(_))) && access.expects_tokens();
+            let is_unknown_token = is_token && access.expects_tokens();
             // If the request would be denied anyway, this error names the likely mistake.
             if is_unknown_token || (access.mode() == AccessMode::Closed && !context.allows(Permission::Connect)) {
                 return Err(reject(error));
