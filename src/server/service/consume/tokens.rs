@@ -209,14 +209,15 @@ mod tests {
 
     #[test]
     fn token_is_prepared_once_per_shard() {
-        let mut issuer = TokenIssuer::new(("default", "jobs", "workers"), &Bytes::new(), 7).unwrap();
+        let mut issuer =
+            TokenIssuer::new(("default", "jobs", "workers"), &Bytes::new(), 7).expect("the token is valid");
         for (shard, sequence, attempt) in [(0, 5, 2), (3, 1, 1), (0, 6, 1), (3, 2, 4)] {
             let message = v1::StoredMessage {
                 shard,
                 sequence,
                 ..Default::default()
             };
-            let token = AckToken::parse(&issuer.issue(&message, attempt)).unwrap();
+            let token = AckToken::parse(&issuer.issue(&message, attempt)).expect("the token is valid");
             assert_eq!((token.shard, token.sequence, token.attempt), (shard, sequence, attempt));
             assert_eq!((token.names(), token.request), (("default", "jobs", "workers"), 7));
         }
