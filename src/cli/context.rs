@@ -318,6 +318,15 @@ fn confirm_dropping_key(home: &Path, name: &str, yes: bool, action: &str) -> Res
     }
 }
 
+/// Ends a context's login and changes the context. The token must not reach other servers.
+fn end_login_and(home: &Path, name: &str, change: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
+    let login = Login::new(home, name);
+    login.remove()?;
+    change()?;
+    // A pending `mainstem login` may have saved its token just before the change.
+    login.remove()
+}
+
 impl ContextArgs {
     pub(super) fn run(mut self, globals: &Globals) -> Result<(), Failure> {
         if let ContextCommand::Add {
@@ -378,13 +387,13 @@ impl ContextArgs {
                 if context.key.is_none() {
                     confirm_dropping_key(home, &name, yes, "Replace")?;
                 }
-                // The token of an earlier login must not reach other servers.
-                Login::new(home, &name).remove()?;
-                if context.key.is_some() {
-                    replace(&path, |new| api_key::create_private(new, context.to_toml()))?;
-                } else {
-                    write(&path, &context.to_toml())?;
-                }
+                end_login_and(home, &name, || {
+                    if context.key.is_some() {
+                        replace(&path, |new| api_key::create_private(new, context.to_toml()))
+                    } else {
+                        write(&path, &context.to_toml())
+                    }
+                })?;
                 output::status(format!("saved context {name} to {}", path.display()));
                 if select || names_in(home)?.len() == 1 {
                     set_current(home, &name)?;
@@ -417,8 +426,7 @@ impl ContextArgs {
                 })?;
                 confirm_dropping_key(home, &name, yes, "Remove")?;
                 let path = path_of(home, &name)?;
-                Login::new(home, &name).remove()?;
-                std::fs::remove_file(path)?;
+                end_login_and(home, &name, || std::fs::remove_file(path).map_err(Failure::from))?;
                 if current_in(home)?.as_deref() == Some(name.as_str()) {
                     set_current(home, "")?;
                 }

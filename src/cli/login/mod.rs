@@ -12,7 +12,7 @@ use self::store::Renewal;
 use crate::client::proto::Issuer;
 use crate::connect::{Connect, Globals};
 use crate::failure::{Exit, Failure};
-use crate::output;
+use crate::{context, output};
 
 /// Log in to a context's cluster at an OpenID Connect provider
 ///
@@ -78,6 +78,7 @@ fn show_code(url: &str, code: &str) {
 
 impl LoginArgs {
     pub(crate) async fn run(self, globals: &Globals) -> Result<(), Failure> {
+        let original = context::load(self.connect.login(globals)?.context())?;
         let target = self.connect.login_target(globals)?;
         let issuers = target.client.who_am_i().await?.login_issuers;
         let (issuer, provider) = choose(&issuers, self.issuer.as_deref())?;
@@ -99,6 +100,11 @@ impl LoginArgs {
             provider,
         });
         let _lock = login.create_and_lock()?;
+        // The context may have been removed since the login started, or may now name another cluster.
+        if context::load(login.context())? != original {
+            let message = format!("context {} was changed during the login", login.context());
+            return Err(login.log_in_again(Failure::new(Exit::Failed, message)));
+        }
         login.save(Some(&token), renewal.as_ref())?;
         output::status(format!("context {} is logged in as {}", login.context(), caller.user));
         if let Some(name) = target.overriding_variable {

@@ -90,7 +90,12 @@ impl Login {
         if self.claims()?.has_left(share) {
             return Ok(());
         }
-        let _lock = self.lock()?;
+        let _lock = match self.try_lock()? {
+            Some(lock) => lock,
+            // The holder may be waiting for a provider that hangs.
+            None if self.claims()?.has_left(0.0) => return Ok(()),
+            None => self.lock()?,
+        };
         // Another command may have held the lock to renew it.
         if self.claims()?.has_left(share) {
             return Ok(());
@@ -111,9 +116,13 @@ impl Login {
 
     fn keep_renewing(&self) {
         let mut has_warned = false;
-        // The token is missing after a logout.
-        while let Ok(claims) = self.claims() {
-            std::thread::sleep(Duration::from_secs_f64((claims.lifetime_s() / 16.0).clamp(0.5, 15.0)));
+        loop {
+            let lifetime_s = self.claims().map_or(0.0, |claims| claims.lifetime_s());
+            std::thread::sleep(Duration::from_secs_f64((lifetime_s / 16.0).clamp(0.5, 15.0)));
+            // The token is missing between a logout and the next login.
+            if !self.exists() {
+                continue;
+            }
             let failure = self.renew(LEFT_WHILE_RUNNING).err();
             if let Some(failure) = failure.as_ref().filter(|_| !has_warned) {
                 self.warn(failure);
@@ -179,6 +188,29 @@ mod tests {
         assert_eq!(usable(None, &own), Some(own.clone()));
         assert_eq!(usable(None, &other), None);
         assert_eq!(usable(None, "opaque"), None);
+    }
+
+    #[test]
+    fn renewal_outlasts_a_logout() {
+        let home = tempfile::tempdir().unwrap();
+        let logged_out = Login::new(home.path(), "prod");
+        let renewer = std::thread::spawn(move || logged_out.keep_renewing());
+        std::thread::sleep(Duration::from_millis(600));
+        assert!(!renewer.is_finished());
+    }
+
+    #[test]
+    fn valid_token_does_not_wait_for_another_renewal() {
+        let home = tempfile::tempdir().unwrap();
+        let login = Login::new(home.path(), "prod");
+        let _lock = login.create_and_lock().unwrap();
+        let expiry = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 3_600;
+        login
+            .save(Some(&token(json!({"iat": 1, "exp": expiry}))), None)
+            .unwrap();
+        let (sender, receiver) = std::sync::mpsc::channel();
+        std::thread::spawn(move || sender.send(login.renew(LEFT_AT_START).is_ok()));
+        assert_eq!(receiver.recv_timeout(Duration::from_secs(30)), Ok(true));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! The client reads the file `token` like any token file, so running commands pick up a renewed token. Writers hold a lock,
 //! because a provider may accept each refresh token only once.
 
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -92,13 +92,25 @@ impl Login {
         created.map_err(|error| cannot("create", &self.folder, error))
     }
 
-    /// Waits until no other command changes the login. Dropping the file releases the lock.
-    pub(super) fn lock(&self) -> Result<File, Failure> {
+    fn with_lock_file<T>(&self, lock: impl FnOnce(File) -> io::Result<T>) -> Result<T, Failure> {
         let path = self.folder.join("lock");
         let mut options = OpenOptions::new();
         let file = options.write(true).create(true).truncate(false).mode(0o600).open(&path);
-        let locked = file.and_then(|file| file.lock().map(|()| file));
-        locked.map_err(|error| cannot("lock", &path, error))
+        file.and_then(lock).map_err(|error| cannot("lock", &path, error))
+    }
+
+    /// Waits until no other command changes the login. Dropping the file releases the lock.
+    pub(super) fn lock(&self) -> Result<File, Failure> {
+        self.with_lock_file(|file| file.lock().map(|()| file))
+    }
+
+    /// Returns `None` if another command holds the lock.
+    pub(super) fn try_lock(&self) -> Result<Option<File>, Failure> {
+        self.with_lock_file(|file| match file.try_lock() {
+            Ok(()) => Ok(Some(file)),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(error),
+        })
     }
 
     pub(super) fn create_and_lock(&self) -> Result<File, Failure> {

@@ -190,12 +190,14 @@ class Terminal:
             finally:
                 process.terminate()
 
-    def log_in(self, browser: Browser, provider: Provider, name: str) -> tuple[int, str]:
+    def log_in(self, browser: Browser, provider: Provider, name: str, meanwhile: Sequence[str] = ()) -> tuple[int, str]:
         browser.forget_cookies()
         with self.start("login") as process:
             assert process.stderr
             line = process.stderr.readline()
             assert line.startswith("open "), line
+            if meanwhile:
+                assert self.run(*meanwhile).returncode == 0
             browser.driver.get(line.split()[1])
             provider.approve(browser, name)
             return process.wait(), process.stderr.read()
@@ -250,3 +252,7 @@ def test_command_line_logs_in_and_renews_its_token(browser: Browser, site: Site,
 
     assert terminal.run("logout").returncode == 0
     assert not folder.exists() and terminal.user() == "anonymous"
+
+    code, output = terminal.log_in(browser, provider, "anna", ["context", "add", "prod", "--server", site.n2.address])
+    assert code == 1 and "changed during the login" in output, output
+    assert {path.name for path in folder.iterdir()} == {"lock"}

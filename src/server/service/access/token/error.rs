@@ -36,8 +36,10 @@ pub(crate) enum TokenError {
     NotYetValid(u64),
     #[error("the token expired at {}", show_time(*.0))]
     Expired(u64),
-    #[error("the token selects no user; an administrator can allow it with `mainstem user edit USER --token {0}`")]
-    NoUser(String),
+    #[error(
+        "the token selects no user{causes}; an administrator can allow it with `mainstem user edit USER --token {wanted}`"
+    )]
+    NoUser { wanted: String, causes: String },
     #[error("the groups of the token select several users, including {0:?} and {1:?}")]
     Ambiguous(String, String),
     #[error("the token no longer selects user {0:?}")]

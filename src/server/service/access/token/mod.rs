@@ -114,7 +114,7 @@ impl Gate {
                 fetches.push(self.fetch_unknown_key(issuer));
             }
             is_current = !futures_util::future::join_all(fetches).await.contains(&false);
-        } else if matches!(checked, Err(TokenError::NoUser(_))) {
+        } else if matches!(checked, Err(TokenError::NoUser { .. })) {
             may_be_new = true;
             is_current = self.catch_up.run(&self.control).await;
         }
@@ -123,7 +123,8 @@ impl Gate {
             checked = self.check_token(&access, &url, &text);
         }
         checked.map_err(|error| {
-            let is_uncertain = !is_current && matches!(error, TokenError::UnknownKey { .. } | TokenError::NoUser(_));
+            let is_uncertain =
+                !is_current && matches!(error, TokenError::UnknownKey { .. } | TokenError::NoUser { .. });
             let error = CredentialError::from(error);
             self.denials.record_failure(peer, &error);
             if is_uncertain {

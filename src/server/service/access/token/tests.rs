@@ -119,7 +119,15 @@ fn invalid_token_is_rejected_with_its_reason() {
         (signer.sign(json!({"exp": "never"})), "claim `exp`"),
         (signer.sign(json!({"sub": null})), "claim `sub`"),
         (signer.sign(json!({"sub": "a\nb"})), "claim `sub`"),
-        (signer.sign(json!({"sub": "it's"})), "selects no user"),
+        (signer.sign(json!({"sub": "it's"})), "selects no user; an administrator"),
+        (
+            signer.sign(json!({"sub": "x", "email": "e@a.invalid", "xms_edov": false})),
+            "address is not verified",
+        ),
+        (
+            signer.sign(json!({"sub": "x", "_claim_names": {"groups": "src1"}})),
+            "omitted its groups",
+        ),
         (signer.sign(json!({"nbf": 1_061})), "not valid before"),
         (signer.sign(json!({"iat": 1e300})), "not valid before"),
         (signer.sign(json!({"exp": 990 + 86_401})), "lifetime is 86401 s"),
@@ -231,11 +239,18 @@ fn subject_precedes_verified_email_and_groups_and_roles() {
     assert_eq!(person("known", true).unwrap(), "by-sub");
     assert_eq!(person("s", true).unwrap(), "by-email");
     assert_eq!(person("s", false).unwrap(), "pay");
+    assert_eq!(
+        user(json!({"email": "e@a.invalid", "xms_edov": true})).unwrap(),
+        "by-email"
+    );
     assert!(matches!(
         user(json!({"teams": ["pay", "shop"]})),
         Err(TokenError::Ambiguous(..))
     ));
-    assert!(matches!(user(json!({"groups": ["pay"]})), Err(TokenError::NoUser(_))));
+    assert!(matches!(
+        user(json!({"groups": ["pay"]})),
+        Err(TokenError::NoUser { .. })
+    ));
 
     let text = signer.sign(json!({"sub": "eu/x", "teams": ["sre", "audit", "unknown"]}));
     let selection = Token::verify(&access, URL, &text, NOW_US)

@@ -179,8 +179,8 @@ impl Token {
         }
         let subject = printable_text(&claims, CLAIM_SUBJECT).ok_or(TokenError::Claim(CLAIM_SUBJECT))?;
         let subject = subject.to_owned();
-        // Some providers send the flag as a text.
-        let verified = claims.get("email_verified");
+        // Entra ID sends `xms_edov` instead. Some providers send the flag as a text.
+        let verified = claims.get("email_verified").or_else(|| claims.get("xms_edov"));
         let is_verified = verified.is_some_and(|flag| flag.as_bool() == Some(true) || flag.as_str() == Some("true"));
         let email = printable_text(&claims, CLAIM_EMAIL).filter(|_| is_verified);
         let email = email.unwrap_or_default().to_owned();
@@ -296,7 +296,15 @@ impl Token {
         let roles = BTreeSet::from_iter(given.map(|given| given.role.clone()));
         if roles.is_empty() {
             let wanted = self.token_match(CLAIM_SUBJECT, &self.subject).to_string();
-            return Err(TokenError::NoUser(quote(&wanted).into_owned()));
+            let (wanted, mut causes) = (quote(&wanted).into_owned(), String::new());
+            if self.email.is_empty() && printable_text(&self.claims, CLAIM_EMAIL).is_some() {
+                causes.push_str("; its email address is not verified (`email_verified` or `xms_edov`)");
+            }
+            let omitted = self.claims.get("_claim_names");
+            if omitted.is_some_and(|names| names.get(issuer.groups_claim_or_default()).is_some()) {
+                causes.push_str("; the provider has omitted its groups (`_claim_names`)");
+            }
+            return Err(TokenError::NoUser { wanted, causes });
         }
         // No user's name has a colon. The encoding removes slashes, which would mean a linked cluster.
         let subject = String::from_iter(form_urlencoded::byte_serialize(self.subject.as_bytes()));
