@@ -274,10 +274,10 @@ async def test_grant_names_a_consumer(closed: Closed) -> None:
                 await denied
 
         pull = "$JS.API.CONSUMER.MSG.NEXT.payments."
-        own = await app.request(f"{pull}fraud", b"", TIMEOUT)
+        own = await app.request(f"{pull}fraud", b"", TIMEOUT, old_style=True)
         await own.ack_sync(TIMEOUT)
-        assert (own.data, (await app.request(f"{pull}ledger", b"", TIMEOUT)).data) == (b"1", b"")
-        await app.publish((await admin.request(f"{pull}ledger", b"", TIMEOUT)).reply, b"+ACK")
+        assert (own.data, (await app.request(f"{pull}ledger", b"", TIMEOUT, old_style=True)).data) == (b"1", b"")
+        await app.publish((await admin.request(f"{pull}ledger", b"", TIMEOUT, old_style=True)).reply, b"+ACK")
         assert 'publish to "$js.ack.payments.ledger"' in await closed.next_error()
         assert (await manager.consumer_info("payments", "ledger")).num_ack_pending == 1
 
