@@ -139,7 +139,7 @@ test-all: ## Run every test of CI, including those that need further tools
 test-rest: ## Run the tests that `make test` omits; SHARD=i/n runs one of n parts, also of test-all
 test-all test-rest: test-%: build-dev
 	@deploy/build/deps.sh python console curl go java monitoring deb dist-test buf helm || echo 'The tests that need these tools will fail.'
-	@$(RUN_TESTS) $(if $(SHARD),--shard=$(SHARD)) $(if $(filter 1,$(LINT)),--lint) $* $(ONLY)
+	@$(RUN_TESTS) $(if $(SHARD),--shard=$(SHARD)) $(SKIP:%=--skip=%) $(if $(filter 1,$(LINT)),--lint) $* $(ONLY)
 
 test-python: $(if $(PROGRAM),,build-dev) python ## Test the Python client, the NATS listener and the manual
 	@deploy/build/deps.sh curl

@@ -38,7 +38,8 @@ async fn access_rules_survive_a_snapshot_and_a_restart() {
     assert_eq!(access, cluster.node(0).view.access());
     assert_eq!(access.mode(), AccessMode::Closed);
     assert!(access.credential(leaked_key.id()).is_some());
-    assert_eq!(cluster.node(1).view.pending_audit_count(), 1);
+    // The second recovery, and the node that has joined.
+    assert_eq!(cluster.node(1).view.pending_audit_count(), 2);
 
     let revoke = v1::UpdateUserRequest {
         name: "admin".into(),

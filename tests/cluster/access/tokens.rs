@@ -97,7 +97,8 @@ async fn keys_follow_the_provider_and_survive_its_outage() {
     for _ in 0..20 {
         let error = failure(who_am_i(&bearer(&admin, &old)).await);
         assert!(error.message.contains("not signed with a current key"), "{error:?}");
-        assert_eq!((&*error.reason, &*error.retry), ("TOKEN_EXPIRED", "did_not_happen"));
+        // The reason depends on whether the node may fetch the keys again yet.
+        assert_eq!(error.retry, "did_not_happen", "{error:?}");
     }
     assert!((provider.key_requests() - requests) as u64 <= 1 + started.elapsed().as_secs() / 5);
 

@@ -123,16 +123,18 @@ def execute(run: Run, jobs: Iterable[Job]) -> None:
         future.result()
 
 
-def select(run: Run, suite: str, only: list[str]) -> Iterator[Job]:
+def select(run: Run, suite: str, only: list[str], skip: list[str]) -> Iterator[Job]:
     """Yields the jobs of a suite. A pattern that matches nothing is a failure, so no renamed test drops out."""
     quick = suite == "quick" and not only
     patterns = [f"*{text}*" for text in only] or (suites.QUICK if quick else ["*"])
+    skipped = [f"*{text}*" for text in skip]
+    omitted = [*skipped, *suites.QUICK] if suite == "rest" else skipped
     names = []
     for job in chain(python_jobs(run), rust_jobs(run, BUILD_QUICK if quick else BUILD_ALL)):
         names.append(job.name)
-        if matches(job.name, patterns) and not (suite == "rest" and matches(job.name, suites.QUICK)):
+        if matches(job.name, patterns) and not matches(job.name, omitted):
             yield job
-    for pattern in patterns if quick else [*patterns, *suites.ALONE]:
+    for pattern in patterns if quick else [*patterns, *skipped, *suites.ALONE]:
         if not any(fnmatchcase(name, pattern) for name in names):
             run.record(pattern, "No test matches this pattern.", succeeded=False)
 
@@ -141,6 +143,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("suite", choices=["quick", "rest", "all"])
     parser.add_argument("only", nargs="*", help="run the jobs whose names contain one of these texts")
+    parser.add_argument("--skip", action="append", default=[], help="omit the jobs whose names contain this text")
     parser.add_argument("--shard", type=Shard.parse, default="1/1", metavar="I/N", help="run the Ith of N parts")
     parser.add_argument("--lint", action="store_true", help="also run `make lint`, in the time that the tests leave")
     arguments = parser.parse_args()
@@ -150,7 +153,7 @@ def main() -> int:
         signal.signal(number, signal.default_int_handler)
 
     run, started = Run(), time.monotonic()
-    tests = filter(arguments.shard.has, select(run, arguments.suite, arguments.only))
+    tests = filter(arguments.shard.has, select(run, arguments.suite, arguments.only, arguments.skip))
     try:
         execute(run, chain(tests, [Job("lint", ["make", "lint"])] if arguments.lint else []))
     except KeyboardInterrupt:
