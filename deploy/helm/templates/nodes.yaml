@@ -85,6 +85,10 @@ spec:
       {{- include "mainstem.podDefaults" . | nindent 6 }}
       {{- with include "mainstem.serviceAccount" . }}
       serviceAccountName: {{ quote . }}
+      {{- else }}
+      {{- if include "mainstem.usesApiServer" . }}
+      serviceAccountName: default
+      {{- end }}
       {{- end }}
       # Time for a node to transfer its leaderships, drain its clients and close its store.
       terminationGracePeriodSeconds: 90
