@@ -393,7 +393,8 @@ type TokenMatch struct {
 
 	// The name of the issuer.
 	Issuer string `protobuf:"bytes,1,opt,name=issuer,proto3" json:"issuer,omitempty"`
-	// `sub`, `email` or `groups`, in order of precedence. `email` matches only if the claim `email_verified` is true.
+	// `sub`, `email` or `groups`, in order of precedence. `email` matches only if the claim `email_verified` or
+	// `xms_edov` is true.
 	Claim string `protobuf:"bytes,2,opt,name=claim,proto3" json:"claim,omitempty"`
 	Value string `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
 }
