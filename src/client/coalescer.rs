@@ -50,6 +50,8 @@ struct QueuedCall<Q, A> {
 
 struct Calls<Q, A> {
     waiting: VecDeque<QueuedCall<Q, A>>,
+    /// The size of all waiting calls.
+    waiting_bytes: usize,
     /// The number of sending tasks.
     in_flight: usize,
     /// The number of sending tasks that have not yet taken the calls of their next request.
@@ -61,15 +63,25 @@ struct Calls<Q, A> {
 impl<Q, A> Calls<Q, A> {
     /// Returns `true` if a request that is about to be sent will take all queued calls.
     fn fit_next_request(&self, (calls_max, bytes_max): (usize, usize)) -> bool {
-        let bytes = || self.waiting.iter().map(|call| call.bytes).sum::<usize>();
-        self.collecting > 0 && self.waiting.len() <= calls_max && bytes() <= bytes_max
+        self.collecting > 0 && self.waiting.len() <= calls_max && self.waiting_bytes <= bytes_max
+    }
+
+    fn push(&mut self, call: QueuedCall<Q, A>) {
+        self.waiting_bytes += call.bytes;
+        self.waiting.push_back(call);
+    }
+
+    fn pop(&mut self) -> Option<QueuedCall<Q, A>> {
+        let first = self.waiting.pop_front()?;
+        self.waiting_bytes -= first.bytes;
+        Some(first)
     }
 
     /// Drops cancelled calls from the front of the queue. Otherwise they would pile up during an outage and be sent
     /// afterwards.
     fn drop_cancelled(&mut self) {
         while self.waiting.front().is_some_and(|first| first.reply.is_closed()) {
-            self.waiting.pop_front();
+            self.pop();
         }
     }
 
@@ -93,7 +105,7 @@ pub(crate) struct Coalescer<Q, A> {
 
 impl<Q, A> std::fmt::Debug for Coalescer<Q, A> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Gather").finish_non_exhaustive()
+        f.debug_struct("Coalescer").finish_non_exhaustive()
     }
 }
 
@@ -101,6 +113,7 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
     pub fn new(kind: CallKind, calls: usize, bytes: usize) -> Self {
         let none = Calls {
             waiting: VecDeque::new(),
+            waiting_bytes: 0,
             in_flight: 0,
             collecting: 0,
             returning: 0,
@@ -126,7 +139,7 @@ impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
         let may_send = {
             let mut calls = self.calls.lock();
             calls.drop_cancelled();
-            calls.waiting.push_back(QueuedCall {
+            calls.push(QueuedCall {
                 call,
                 bytes,
                 since,
@@ -191,7 +204,7 @@ fn next_batch<Q, A>(
         if !together.is_empty() && (together.len() >= calls_max || bytes > bytes_max) {
             break;
         }
-        together.extend(calls.waiting.pop_front().map(|first| (first.call, first.reply)));
+        together.extend(calls.pop().map(|first| (first.call, first.reply)));
         calls.drop_cancelled();
     }
     if together.is_empty() {
@@ -238,6 +251,7 @@ mod tests {
                 assert!(call(number).now_or_never().is_none());
             }
             assert_eq!(coalescer.calls.lock().waiting.len(), 1);
+            assert_eq!(coalescer.calls.lock().waiting_bytes, 1);
             release.notify_one();
             call(7).await
         };

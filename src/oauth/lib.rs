@@ -23,6 +23,7 @@ use oauth2::{
 use serde::{Deserialize, Serialize};
 
 use self::transport::Transport;
+pub use self::transport::client_builder;
 
 const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const ERROR_CHARS_MAX: usize = 300;

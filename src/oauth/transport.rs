@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use oauth2::url::Url;
 use oauth2::{AsyncHttpClient, HttpRequest, HttpResponse};
-use reqwest::{Certificate, StatusCode, redirect};
+use reqwest::{Certificate, ClientBuilder, StatusCode, redirect};
 
 use crate::{OAuthError, is_loopback};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
 
-/// Follows no redirects, which could lead a code or a refresh token to another host.
 pub(crate) struct Transport(reqwest::Client);
 
 /// Names the URL and the innermost cause, such as a refused connection or an unknown CA.
@@ -28,28 +27,32 @@ fn unavailable(error: reqwest::Error) -> OAuthError {
     })
 }
 
+/// Prepares a client for a provider. It follows no redirects, which could lead a secret to another host.
+///
+/// The client trusts only the authorities in `ca_pem`, or those of the system if it is empty. Returns `None` if `ca_pem`
+/// has text but no certificate.
+pub fn client_builder(endpoint: &Url, ca_pem: &str) -> Option<ClientBuilder> {
+    // The HTTP client needs an installed provider.
+    mainstem_tls::provider();
+    let mut builder = reqwest::Client::builder().redirect(redirect::Policy::none());
+    if is_loopback(endpoint) {
+        builder = builder.no_proxy();
+    }
+    if !ca_pem.is_empty() {
+        let authorities = Certificate::from_pem_bundle(ca_pem.as_bytes()).ok()?;
+        return (!authorities.is_empty()).then(|| builder.tls_certs_only(authorities));
+    }
+    if endpoint.scheme() == "http" {
+        // The system's trust store is not needed, and may be missing.
+        builder = builder.tls_certs_only(Vec::new());
+    }
+    Some(builder)
+}
+
 impl Transport {
-    /// Trusts only the authorities in `ca_pem`, or those of the system if it is empty.
     pub fn new(endpoint: &Url, ca_pem: &str) -> Result<Self, OAuthError> {
-        // The HTTP client needs an installed provider.
-        mainstem_tls::provider();
-        let mut builder = reqwest::Client::builder()
-            .redirect(redirect::Policy::none())
-            .timeout(REQUEST_TIMEOUT);
-        if is_loopback(endpoint) {
-            builder = builder.no_proxy();
-        }
-        if !ca_pem.is_empty() {
-            let authorities = Certificate::from_pem_bundle(ca_pem.as_bytes()).unwrap_or_default();
-            if authorities.is_empty() {
-                return Err(OAuthError::Authority);
-            }
-            builder = builder.tls_certs_only(authorities);
-        } else if endpoint.scheme() == "http" {
-            // The system's trust store is not needed, and may be missing.
-            builder = builder.tls_certs_only(Vec::new());
-        }
-        builder.build().map(Self).map_err(unavailable)
+        let builder = client_builder(endpoint, ca_pem).ok_or(OAuthError::Authority)?;
+        builder.timeout(REQUEST_TIMEOUT).build().map(Self).map_err(unavailable)
     }
 
     async fn send(&self, request: HttpRequest) -> Result<HttpResponse, OAuthError> {

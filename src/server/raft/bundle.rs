@@ -41,7 +41,7 @@ enum Sharing {
 }
 
 /// Returns whether consumer commands neither read nor delete stored messages.
-fn has_passive_consumers(retention: RetentionPolicy) -> bool {
+fn consumers_ignore_messages(retention: RetentionPolicy) -> bool {
     matches!(retention, RetentionPolicy::Unspecified | RetentionPolicy::Limits)
 }
 
@@ -52,7 +52,8 @@ pub(crate) fn is_misplaced(machine: &GroupMachine, command: &pb::GroupCommand, e
     };
     let is_own_publish = |other: &pb::GroupCommand| matches!(&other.op, Some(Op::Publish(publish)) if publish.shard_id == consume.shard_id);
     let shard = machine.shard(ShardId::new(consume.shard_id));
-    shard.is_some_and(|shard| !has_passive_consumers(shard.config().retention())) && entry.iter().any(is_own_publish)
+    shard.is_some_and(|shard| !consumers_ignore_messages(shard.config().retention()))
+        && entry.iter().any(is_own_publish)
 }
 
 /// Estimates the work of a mirror command. Trimming and deleting can each cost as much as an expiry.
@@ -90,7 +91,7 @@ impl Footprint {
 
     /// Lets the shard's consumer commands accompany this publish, if the stream's retention policy permits that.
     pub fn with_retention(mut self, retention: Option<RetentionPolicy>) -> Self {
-        if retention.is_some_and(has_passive_consumers) {
+        if retention.is_some_and(consumers_ignore_messages) {
             self.sharing = Sharing::Publish;
         }
         self

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mainstem_protocol::text;
-use reqwest::{Certificate, Client, Url, redirect};
+use reqwest::{Client, Url};
 use serde::Deserialize;
 
 use super::keys::{KeySetError, parse_key_set};
@@ -124,25 +124,11 @@ impl Provider {
         };
         let base = base.trim_end_matches(CONFIGURATION_PATH).trim_end_matches('/');
         let configuration = secure_url(&format!("{base}{CONFIGURATION_PATH}"))?;
-        // The HTTP client needs an installed provider.
-        mainstem_tls::provider();
-        let mut builder = Client::builder()
-            .redirect(redirect::Policy::none())
-            .timeout(REQUEST_TIMEOUT);
-        if issuer.kubernetes || is_loopback(&configuration) {
+        let mut builder = mainstem_oauth::client_builder(&configuration, &ca_pem).ok_or(DiscoveryError::Authority)?;
+        if issuer.kubernetes {
             builder = builder.no_proxy();
         }
-        if !ca_pem.is_empty() {
-            let authorities = Certificate::from_pem_bundle(ca_pem.as_bytes()).unwrap_or_default();
-            if authorities.is_empty() {
-                return Err(DiscoveryError::Authority);
-            }
-            builder = builder.tls_certs_only(authorities);
-        } else if configuration.scheme() == "http" {
-            // The system's trust store is not needed, and may be missing.
-            builder = builder.tls_certs_only(Vec::new());
-        }
-        let client = builder.build();
+        let client = builder.timeout(REQUEST_TIMEOUT).build();
         Ok(Self {
             client: client.map_err(|error| failed(&configuration, error_chain(&error)))?,
             configuration,
