@@ -224,7 +224,7 @@ fn load_in(home: &Path, name: &str) -> Result<Context, Failure> {
             e.message().trim()
         ))
     })?;
-    context.login = Some(Login::new(home, name));
+    context.login = Some(Login::new(home, name, &context));
     Ok(context)
 }
 
@@ -318,13 +318,9 @@ fn confirm_dropping_key(home: &Path, name: &str, yes: bool, action: &str) -> Res
     }
 }
 
-/// Ends a context's login and changes the context. The token must not reach other servers.
-fn end_login_and(home: &Path, name: &str, change: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
-    let login = Login::new(home, name);
-    login.remove()?;
-    change()?;
-    // A pending `mainstem login` may have saved its token just before the change.
-    login.remove()
+/// Follows the change of a context, because a pending `mainstem login` can save its token until then.
+fn end_login(home: &Path, name: &str) -> Result<(), Failure> {
+    Login::new(home, name, &Context::default()).remove()
 }
 
 impl ContextArgs {
@@ -387,13 +383,12 @@ impl ContextArgs {
                 if context.key.is_none() {
                     confirm_dropping_key(home, &name, yes, "Replace")?;
                 }
-                end_login_and(home, &name, || {
-                    if context.key.is_some() {
-                        replace(&path, |new| api_key::create_private(new, context.to_toml()))
-                    } else {
-                        write(&path, &context.to_toml())
-                    }
-                })?;
+                if context.key.is_some() {
+                    replace(&path, |new| api_key::create_private(new, context.to_toml()))?;
+                } else {
+                    write(&path, &context.to_toml())?;
+                }
+                end_login(home, &name)?;
                 output::status(format!("saved context {name} to {}", path.display()));
                 if select || names_in(home)?.len() == 1 {
                     set_current(home, &name)?;
@@ -426,7 +421,8 @@ impl ContextArgs {
                 })?;
                 confirm_dropping_key(home, &name, yes, "Remove")?;
                 let path = path_of(home, &name)?;
-                end_login_and(home, &name, || std::fs::remove_file(path).map_err(Failure::from))?;
+                std::fs::remove_file(path)?;
+                end_login(home, &name)?;
                 if current_in(home)?.as_deref() == Some(name.as_str()) {
                     set_current(home, "")?;
                 }
@@ -569,10 +565,28 @@ mod tests {
         let (home, folder) = (home.path(), home.path().join("logins/one"));
         run(home, "add one -s a:1").unwrap();
         for change in ["add one -s b:2", "rm one"] {
-            write(&folder.join("token"), "token").unwrap();
+            write(&load_in(home, "one").unwrap().login.unwrap().token_path(), "token").unwrap();
             assert!(load_in(home, "one").unwrap().login.unwrap().exists());
             run(home, change).unwrap();
             assert!(!folder.exists(), "{change}");
+        }
+    }
+
+    #[test]
+    fn running_command_does_not_read_the_token_of_other_servers() {
+        let home = tempfile::tempdir().unwrap();
+        let login_after = |change: &str| {
+            run(home.path(), change).unwrap();
+            load_in(home.path(), "one").unwrap().login.unwrap()
+        };
+        let running = login_after("add one -s a:1");
+        for (change, is_shared) in [
+            ("add one -s b:2", false),
+            ("add one -s a:1 --tls-server-name b", false),
+            ("add one -s a:1", true),
+        ] {
+            write(&login_after(change).token_path(), "token").unwrap();
+            assert_eq!(running.exists(), is_shared, "{change}");
         }
     }
 

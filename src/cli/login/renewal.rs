@@ -167,6 +167,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::context::Context;
 
     fn token(claims: Value) -> String {
         format!("e30.{}.c2ln", URL_SAFE_NO_PAD.encode(claims.to_string()))
@@ -193,7 +194,7 @@ mod tests {
     #[test]
     fn renewal_outlasts_a_logout() {
         let home = tempfile::tempdir().unwrap();
-        let logged_out = Login::new(home.path(), "prod");
+        let logged_out = Login::new(home.path(), "prod", &Context::default());
         let renewer = std::thread::spawn(move || logged_out.keep_renewing());
         std::thread::sleep(Duration::from_millis(600));
         assert!(!renewer.is_finished());
@@ -202,7 +203,7 @@ mod tests {
     #[test]
     fn valid_token_does_not_wait_for_another_renewal() {
         let home = tempfile::tempdir().unwrap();
-        let login = Login::new(home.path(), "prod");
+        let login = Login::new(home.path(), "prod", &Context::default());
         let _lock = login.create_and_lock().unwrap();
         let expiry = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 3_600;
         login
@@ -216,7 +217,7 @@ mod tests {
     #[test]
     fn expired_login_is_an_error() {
         let home = tempfile::tempdir().unwrap();
-        let login = Login::new(home.path(), "prod");
+        let login = Login::new(home.path(), "prod", &Context::default());
         drop(login.create_and_lock().unwrap());
         login.save(Some(&token(json!({"iat": 1, "exp": 2}))), None).unwrap();
         let failure = login.token_file().unwrap_err();

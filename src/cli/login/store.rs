@@ -1,7 +1,10 @@
 //! The files of a context's login, in a directory that only its owner can access.
 //!
-//! The client reads the file `token` like any token file, so running commands pick up a renewed token. Writers hold a lock,
+//! The client reads the token like any token file, so running commands pick up a renewed token. Writers hold a lock,
 //! because a provider may accept each refresh token only once.
+//!
+//! The names of the files depend on the context's servers. A command that started before the context was changed therefore
+//! never reads a token that is meant for another cluster.
 
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
@@ -13,10 +16,8 @@ use mainstem_protocol::text;
 use serde::{Deserialize, Serialize};
 
 use crate::api_key::create_private;
-use crate::context::replace;
+use crate::context::{Context, replace};
 use crate::failure::{Exit, Failure};
-
-const RENEWAL_FILE: &str = "renewal.json";
 
 /// Everything that is needed to obtain the next token.
 #[derive(Serialize, Deserialize)]
@@ -32,6 +33,8 @@ pub(super) struct Renewal {
 pub(crate) struct Login {
     context: String,
     folder: PathBuf,
+    /// The checksum of the settings that select the cluster.
+    destination: u32,
 }
 
 fn unless_missing<T>(result: io::Result<T>, verb: &str, path: &Path) -> Result<Option<T>, Failure> {
@@ -47,11 +50,13 @@ fn cannot(verb: &str, path: &Path, error: io::Error) -> Failure {
 }
 
 impl Login {
-    /// `context` must be a valid name.
-    pub fn new(home: &Path, context: &str) -> Self {
+    /// `name` must be a valid name of a context.
+    pub fn new(home: &Path, name: &str, context: &Context) -> Self {
+        let destination = serde_json::json!([context.servers, context.tls]).to_string();
         Self {
-            context: context.to_owned(),
-            folder: home.join("logins").join(context),
+            context: name.to_owned(),
+            folder: home.join("logins").join(name),
+            destination: crc32fast::hash(destination.as_bytes()),
         }
     }
 
@@ -59,8 +64,12 @@ impl Login {
         &self.context
     }
 
-    pub(super) fn token_path(&self) -> PathBuf {
-        self.folder.join("token")
+    pub fn token_path(&self) -> PathBuf {
+        self.folder.join(format!("{:08x}.token", self.destination))
+    }
+
+    fn renewal_path(&self) -> PathBuf {
+        self.token_path().with_extension("renewal")
     }
 
     /// An unreadable login counts, so that a command fails instead of running as another user.
@@ -79,7 +88,7 @@ impl Login {
 
     /// Returns `None` if the provider does not renew the token.
     pub(super) fn read_renewal(&self) -> Result<Option<Renewal>, Failure> {
-        let path = self.folder.join(RENEWAL_FILE);
+        let path = self.renewal_path();
         let Some(json) = unless_missing(text::read(&path), "read", &path)? else {
             return Ok(None);
         };
@@ -135,7 +144,7 @@ impl Login {
     /// Replaces the renewal, and the token if there is a new one. The caller must hold the lock.
     pub(super) fn save(&self, token: Option<&str>, renewal: Option<&Renewal>) -> Result<(), Failure> {
         // The refresh token comes first, because the previous one may be spent.
-        let path = self.folder.join(RENEWAL_FILE);
+        let path = self.renewal_path();
         if let Some(renewal) = renewal {
             let json = serde_json::to_vec(renewal).expect("texts can be serialized");
             replace(&path, |new| create_private(new, json))?;
@@ -148,7 +157,7 @@ impl Login {
         }
     }
 
-    /// Deletes the login, if there is one.
+    /// Deletes the login, if there is one, and those of the context's earlier servers.
     pub fn remove(&self) -> Result<(), Failure> {
         if !self.folder.exists() {
             return Ok(());

@@ -173,8 +173,13 @@ class Terminal:
 
     def __init__(self, folder: Path, node: Node) -> None:
         self._program, self._environment = node.program, {**node.environment, "XDG_CONFIG_HOME": str(folder)}
-        self.token = folder / "mainstem/logins/prod/token"
+        self._login = folder / "mainstem/logins/prod"
         assert self.run("context", "add", "prod", "--server", node.address).returncode == 0
+
+    @property
+    def token(self) -> Path:
+        [path] = self._login.glob("*.token")
+        return path
 
     def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         command = [self._program, *arguments]
