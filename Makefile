@@ -183,8 +183,9 @@ test-kubernetes: $(if $(PROGRAM),,build-dev) ## Install, scale and repair the He
 	@deploy/build/deps.sh python network helm kubernetes
 	$(TESTED) src/python/venv.sh python tests/external/kubernetes/isolated.py
 
-soak: $(if $(PROGRAM),,build-dev) python ## Check that memory, files and disk use level off: make soak MINUTES=120
-	$(TESTED) src/python/venv.sh pytest -s tests/external/soak
+soak: $(if $(PROGRAM),,build) ## Mix all protocols with kills, and check that resource use levels off: make soak MINUTES=120
+	@deploy/build/deps.sh python
+	MAINSTEM_PROGRAM="$(abspath $(or $(PROGRAM),$(MAINSTEM)))" src/python/venv.sh --all pytest -p no:cacheprovider -s tests/external/soak
 
 # Released commits. Their binaries are built from git, and every later version must open their data.
 RELEASED ?= 3a0114e 3f70641 4385113 5a186d64 373eedb9 e73d651a

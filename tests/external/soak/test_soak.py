@@ -1,119 +1,98 @@
-"""Creates and deletes streams, consumers, keys and connections for MINUTES, and checks that resource use levels off.
+"""Runs the workloads of all protocols for MINUTES while nodes are killed.
 
-The samples are written to the file SOAK_REPORT as they are taken.
+Resource use must level off, and every acknowledged message must be stored once. The first node is never killed, because
+a restart would hide a leak. The samples are written to the file SOAK_REPORT.
 """
 
 import itertools
+import math
 import os
-import socket
 import time
-from contextlib import suppress
-from pathlib import Path
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from usage import TOLERANCES, Usage
+from workloads import WORKLOADS, Ledger, create_streams
 
-from mainstem import Client
+from servers import ANY_PORT
 
 SECONDS = 60 * float(os.environ.get("MINUTES") or 120)
 ROUND_SECONDS = 3
+# A node is down for one interval between samples.
 SAMPLE_SECONDS = 15
-MIB = 1 << 20
-# Each measure may rise by a tenth, and by this much. Write buffers fill and flush, so the peaks are compared.
-TOLERANCES = {
-    "memory_mib": 16,
-    "descriptors": 8,
-    "threads": 8,
-    "files": 16,
-    "log_mib": 32,
-    "state_mib": 8,
-    "disk_mib": 64,
-}
+SAMPLES_PER_KILL = 12
+# A round may fail if it overlaps the period from a kill until this long after the restart.
+RECOVERY_SECONDS = 30
 
 
-@pytest.fixture(autouse=True)
-def small_block_cache(monkeypatch):
-    """This load takes hours to fill the default cache, which would look like a leak."""
+@pytest.fixture
+def node_arguments(monkeypatch):
+    # This load takes hours to fill the default cache, which would look like a leak.
     monkeypatch.setenv("MAINSTEM_STORAGE_BLOCK_CACHE", "8MiB")
+    return "--nats-listen", ANY_PORT, "--kafka-listen", ANY_PORT
 
 
-def allocated_mib(directory):
-    """Returns the space that each file under the directory occupies."""
-    sizes = []
-    for path in directory.rglob("*"):
-        with suppress(FileNotFoundError):
-            sizes.append(path.stat().st_blocks * 512 / MIB)
-    return sizes
+class Soak:
+    def __init__(self, servers):
+        self.servers, self.ledger, self.outages, self.failures = servers, Ledger(), [], []
+        self.started = time.monotonic()
 
+    def elapsed(self):
+        return time.monotonic() - self.started
 
-def measure(server):
-    process, data = Path(f"/proc/{server.process.pid}"), server.folder / "data"
-    status = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())
-    files = allocated_mib(data)
-    return {
-        "memory_mib": int(status["RssAnon"].split()[0]) / 1024,
-        "descriptors": len(os.listdir(process / "fd")),
-        "threads": int(status["Threads"]),
-        "files": len(files),
-        "log_mib": sum(allocated_mib(data / "log")),
-        "state_mib": sum(allocated_mib(data / "state")),
-        "disk_mib": sum(files),
-    }
-
-
-def run_round(addresses, number):
-    """Uses a new client, consumer and key, and in every fifth round a new stream. Leaves nothing behind."""
-    address = addresses[number % len(addresses)]
-    with Client(address) as client:
-        client.create_consumer("kept", f"c{number}", start="new")
-        with client.publisher("kept") as publisher:
-            for index in range(40):
-                publisher.send(f"kept.{number}.{index % 8}", os.urandom(20_000), id=f"{number}-{index}")
-            publisher.flush()
-        for index in range(3):
-            client.publish(f"kept.{number}.single", os.urandom(500), id=f"{number}-single-{index}")
-        with client.consumer("kept", f"c{number}") as consumer:
-            received = 0
-            while received < 20:
-                messages = consumer.fetch(20 - received, wait=60)
-                assert messages
-                consumer.ack(messages)
-                received += len(messages)
-        client.delete_consumer("kept", f"c{number}")
-        client.bucket("keys").put(f"k{number}", "value", ttl=30)
-        if number % 5 == 0:
-            name = f"s{number}"
-            client.create_stream(name, subjects=f"{name}.>", replicas=3)
-            client.create_consumer(name, "worker")
-            client.publish(f"{name}.a", os.urandom(50_000), id="only")
-            assert len(list(client.read(name))) == 1
-            client.delete_stream(name, grace=0)
-    host, port = address.split(":")
-    with socket.create_connection((host, int(port))) as abandoned:
-        abandoned.sendall(b"GET /v1/")
-
-
-def test_resource_use_levels_off(cluster, tmp_path):
-    addresses = [server.address for server in cluster]
-    with Client(addresses[0]) as client:
-        client.create_stream("kept", subjects="kept.>", shards=2, replicas=3, max_age=120, duplicate_window=60)
-        client.create_bucket("keys", replicas=3)
-    samples, started = [], time.monotonic()
-    with open(os.environ.get("SOAK_REPORT") or tmp_path / "soak.tsv", "w", buffering=1) as report:
-        print("seconds", "node", *TOLERANCES, sep="\t", file=report)
+    def ticks(self, interval):
         for number in itertools.count():
-            elapsed = time.monotonic() - started
-            if elapsed >= SECONDS:
-                break
-            if not samples or elapsed - samples[-1][0] >= SAMPLE_SECONDS:
-                samples.append((elapsed, [measure(server) for server in cluster]))
-                for node, values in enumerate(samples[-1][1], 1):
-                    print(round(elapsed), node, *map(round, values.values()), sep="\t", file=report)
-            run_round(addresses, number)
-            time.sleep(max(started + elapsed + ROUND_SECONDS - time.monotonic(), 0))
+            if (start := self.elapsed()) >= SECONDS:
+                return
+            yield number
+            time.sleep(max(start + interval - self.elapsed(), 0))
 
-    def peak(name, start, end):
-        return max(node[name] for at, nodes in samples if start <= at / SECONDS < end for node in nodes)
+    def run_workload(self, workload):
+        with workload(self.servers, self.ledger) as run_round:
+            for number in self.ticks(ROUND_SECONDS):
+                start = self.elapsed()
+                try:
+                    run_round(number)
+                except Exception as error:  # noqa: BLE001 - one failure must not end a run of hours
+                    self.failures.append((start, self.elapsed(), f"{workload.__name__}: {error!r}"))
+                    print(f"{start:.0f} s: {self.failures[-1][-1]}", flush=True)
 
-    peaks = {name: (peak(name, 1 / 3, 2 / 3), peak(name, 2 / 3, 1)) for name in TOLERANCES}
-    print(f"{number} rounds; peaks in the second and last third:", peaks)
-    assert not [name for name, (before, after) in peaks.items() if after > 1.1 * before + TOLERANCES[name]]
+    def sample_and_kill(self, usage):
+        victims, victim = itertools.cycle(self.servers[1:]), None
+        for number in self.ticks(SAMPLE_SECONDS):
+            usage.sample(self.elapsed(), self.servers)
+            if victim:
+                victim.start()
+                victim, self.outages[-1][1] = None, self.elapsed() + RECOVERY_SECONDS
+            elif number % SAMPLES_PER_KILL == 2:
+                self.outages.append([self.elapsed(), math.inf])
+                victim = next(victims)
+                victim.kill()
+
+    def unexplained_failures(self):
+        return [
+            (start, error)
+            for start, end, error in self.failures
+            if not any(killed <= end and start <= recovered for killed, recovered in self.outages)
+        ]
+
+
+def test_resource_use_levels_off_and_no_message_is_lost(cluster, tmp_path):
+    create_streams(cluster[0].address)
+    soak = Soak(cluster)
+    with (
+        open(os.environ.get("SOAK_REPORT") or tmp_path / "soak.tsv", "w", buffering=1) as report,
+        ThreadPoolExecutor(len(WORKLOADS)) as pool,
+    ):
+        usage = Usage(report)
+        runs = [pool.submit(soak.run_workload, workload) for workload in WORKLOADS]
+        soak.sample_and_kill(usage)
+    before, after = usage.peaks(SECONDS / 3, SECONDS * 2 / 3), usage.peaks(SECONDS * 2 / 3, SECONDS)
+    print(f"{len(soak.ledger.acknowledged)} messages in the ledger, {len(soak.outages)} kills")
+    print(f"peaks in the second third: {before}\npeaks in the last third: {after}")
+    for run in runs:
+        run.result()
+    assert not soak.ledger.missing()
+    assert not soak.ledger.duplicates()
+    assert not [name for name, slack in TOLERANCES.items() if after[name] > 1.1 * before[name] + slack]
+    assert not soak.unexplained_failures()
