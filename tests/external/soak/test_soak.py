@@ -11,10 +11,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from usage import TOLERANCES, Usage
-from workloads import WORKLOADS, Ledger, create_streams
 
 from servers import ANY_PORT
+from usage import TOLERANCES, Usage
+from workloads import WORKLOADS, Ledger, create_streams
 
 SECONDS = 60 * float(os.environ.get("MINUTES") or 120)
 ROUND_SECONDS = 3
@@ -53,7 +53,8 @@ class Soak:
                 start = self.elapsed()
                 try:
                     run_round(number)
-                except Exception as error:  # noqa: BLE001 - one failure must not end a run of hours
+                # One failure must not end a run of hours.
+                except Exception as error:
                     self.failures.append((start, self.elapsed(), f"{workload.__name__}: {error!r}"))
                     print(f"{start:.0f} s: {self.failures[-1][-1]}", flush=True)
 

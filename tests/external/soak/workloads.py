@@ -120,16 +120,19 @@ async def nats_churn(address, number):
 
 @contextmanager
 def nats_workload(servers, ledger):
-    async def run_round(number):
+    async def publish(number):
         for index in range(20):
             name = f"nats-{number}-{index}"
             await connection.jetstream().publish("ledger.nats", name.encode(), headers={"Nats-Msg-Id": name})
             ledger.acknowledged.add(name)
-        await nats_churn(pick(servers, number).nats, number)
+
+    def run_round(number):
+        loop.run_until_complete(publish(number))
+        asyncio.run(nats_churn(pick(servers, number).nats, number))
 
     with closing(asyncio.new_event_loop()) as loop:
         connection = loop.run_until_complete(nats.connect(f"nats://{servers[0].nats}"))
-        yield lambda number: loop.run_until_complete(run_round(number))
+        yield run_round
         loop.run_until_complete(connection.close())
 
 
