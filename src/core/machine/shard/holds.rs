@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::ShardMachine;
+use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::RetentionPolicy;
 
@@ -30,7 +31,11 @@ impl Holds {
     pub fn to_stored(&self) -> Vec<pb::HoldPosition> {
         self.0
             .iter()
-            .map(|(&id, &next)| pb::HoldPosition { id, next })
+            .map(|(&id, &next)| pb::HoldPosition {
+                id,
+                next,
+                epoch_mark: 0,
+            })
             .collect()
     }
 
@@ -58,7 +63,14 @@ impl ShardMachine {
         self.scan_released(first_held);
     }
 
+    /// Ignores a position among messages that a failover has discarded, because this shard has others at those sequences.
     pub(super) fn advance_hold(&mut self, position: pb::HoldPosition) {
+        if !self
+            .epochs()
+            .continues(Sequence::new(position.next), position.epoch_mark)
+        {
+            return;
+        }
         let first_held = self.holds.first_held();
         if let Some(next) = self.holds.0.get_mut(&position.id) {
             *next = position.next.min(self.store.tail().get()).max(*next);

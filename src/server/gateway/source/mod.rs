@@ -584,6 +584,7 @@ impl Sources {
             copied.send_replace(Copied {
                 next: upto,
                 floor: part.floor,
+                epoch_mark: epoch.mark,
             });
             if is_over {
                 return Ok(part.epochs);

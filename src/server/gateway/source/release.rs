@@ -26,6 +26,8 @@ pub(super) struct Copied {
     pub next: u64,
     /// The shard's first retained sequence.
     pub floor: u64,
+    /// The writer epoch that the source is reading.
+    pub epoch_mark: u64,
 }
 
 impl Sources {
@@ -37,11 +39,16 @@ impl Sources {
         mut copied: watch::Receiver<Copied>,
     ) -> Infallible {
         loop {
-            let Copied { next, floor } = *copied.borrow_and_update();
+            let Copied {
+                next,
+                floor,
+                epoch_mark,
+            } = *copied.borrow_and_update();
             if floor < next {
                 let position = pb::HoldPosition {
                     id: hold_id(task.stream.id, &task.source),
                     next,
+                    epoch_mark,
                 };
                 if let Ok(Err(error)) = timeout(REPORT_TIMEOUT, self.report(task, (id, shard), position)).await {
                     tracing::debug!(source = task.source.stream, %error, "cannot report a source's position; retrying");
