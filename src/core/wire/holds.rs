@@ -81,6 +81,7 @@ pub fn after_declaration(current: &[SourceHold], cluster: &str, now_us: u64, wan
                 cluster: cluster.to_owned(),
                 placed_us: now_us,
                 destination: destination.clone(),
+                ..SourceHold::default()
             });
         }
     }

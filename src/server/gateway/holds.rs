@@ -4,6 +4,9 @@
 //! that cluster in the catalog records of the source streams. A declaration is complete, so a source that was removed during
 //! an outage needs no state. Mirrors take part on both sides, so that the holds are in place before a promotion.
 //!
+//! A source can read a mirror, whose writer may be unknown to the source's cluster. The mirror's cluster therefore *relays*
+//! such a hold: it declares the hold to its origin as its own, and forwards the source's positions.
+//!
 //! A consumer cannot serve as a hold. The consumers of a work queue must not overlap, and a remote consumer would
 //! outlive a source that was removed during an outage.
 
@@ -35,6 +38,8 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
 const EMPTY_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 const DECLARATION_TIMEOUT: Duration = Duration::from_secs(3);
 const CONCURRENT_UPDATES_MAX: usize = 16;
+/// Maximum number of mirrors that relay one request. Mirrors can form a cycle during a promotion.
+const HOPS_MAX: u32 = 8;
 
 /// Returns the ID of the hold for a source of the stream `destination`. It omits the source's cluster, which each copy of
 /// the destination names differently.
@@ -48,6 +53,14 @@ pub(super) fn deletes_on_ack(spec: &v1::StreamSpec) -> bool {
         v1::RetentionPolicy::Interest | v1::RetentionPolicy::WorkQueue => true,
         v1::RetentionPolicy::Unspecified | v1::RetentionPolicy::Limits => false,
     }
+}
+
+/// Returns the cluster to which this copy of a stream relays its holds.
+fn relay_target(stream: &StreamView) -> Option<&str> {
+    if !is_shared(stream) {
+        return None;
+    }
+    stream.lags_behind().filter(|origin| !origin.is_empty())
 }
 
 impl Gateway {
@@ -78,7 +91,56 @@ impl Gateway {
                 });
             }
         }
+        declared.sources.extend(self.relayed_sources());
         declared
+    }
+
+    /// Returns the sources in other clusters that read this cluster's mirrors, as sources of the mirrors' origins.
+    fn relayed_sources(&self) -> Vec<pb::DeclaredSource> {
+        let mut relayed = Vec::new();
+        for stream in self.local.control.view().streams_with_holds() {
+            let Some(origin) = relay_target(&stream) else {
+                continue;
+            };
+            for hold in &stream.holds {
+                if hold.is_direct && hold.cluster != self.local.cluster_name {
+                    relayed.push(pb::DeclaredSource {
+                        id: hold.id,
+                        cluster: origin.to_owned(),
+                        namespace: stream.spec.namespace.clone(),
+                        stream: stream.spec.name.clone(),
+                        destination: hold.destination.clone(),
+                    });
+                }
+            }
+        }
+        relayed
+    }
+
+    /// Forwards a source's position to the origin of the mirror that the source reads. Returns the origin's response, or
+    /// `None` if this cluster must respond itself.
+    pub(super) async fn relay_position(&self, caller: &str, request: &pb::FollowRequest) -> Option<pb::FollowFrame> {
+        let id = request.hold?.id;
+        let stream = self.local.active_stream(&request.stream_id).await.ok()?;
+        let origin = relay_target(&stream)?;
+        let is_relayed = stream
+            .holds
+            .iter()
+            .any(|hold| hold.id == id && hold.is_direct && hold.cluster == caller);
+        if !is_relayed || request.hold_hops >= HOPS_MAX {
+            return None;
+        }
+        // The origin trusts this cluster, so only the position is passed on.
+        let request = pb::FollowRequest {
+            stream_id: request.stream_id.clone(),
+            shard: request.shard,
+            gathers: true,
+            probe: true,
+            hold: request.hold,
+            hold_hops: request.hold_hops + 1,
+            ..pb::FollowRequest::default()
+        };
+        self.links.first_frame(origin, request).await.ok()
     }
 
     /// Returns the cluster that a source names. If that is this one and it has only a mirror, returns the mirror's origin.
@@ -110,15 +172,28 @@ impl Gateway {
         let held = self.local.control.view().streams_with_holds().into_iter();
         let held = held.filter(|stream| stream.state == v1::StreamState::Active);
         let mut wanted: BTreeMap<_, _> = held.map(|stream| (stream.id, (stream, Wanted::new()))).collect();
+        let mut direct = BTreeSet::new();
         for source in &declared.sources {
             if let Some(stream) = self.stream_to_hold(source) {
+                if source.cluster == self.local.cluster_name {
+                    direct.insert(source.id);
+                }
                 let (_, ids) = wanted.entry(stream.id).or_insert((stream, Wanted::new()));
-                ids.insert(source.id, source.destination.clone());
+                // A cluster can both relay a source and mirror its destination. Only one of the two entries has the name.
+                let destination = ids.entry(source.id).or_default();
+                if destination.is_empty() {
+                    destination.clone_from(&source.destination);
+                }
             }
         }
         let (mut updates, mut is_exact) = (Vec::new(), true);
         for (stream, ids) in wanted.into_values() {
-            let holds = after_declaration(&stream.holds, cluster, self.local.clock.now_us(), &ids);
+            let mut holds = after_declaration(&stream.holds, cluster, self.local.clock.now_us(), &ids);
+            for hold in &mut holds {
+                if hold.cluster == cluster && ids.contains_key(&hold.id) {
+                    hold.is_direct = direct.contains(&hold.id);
+                }
+            }
             is_exact &= holds
                 .iter()
                 .all(|hold| hold.cluster != cluster || ids.contains_key(&hold.id));

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response as HttpResponse;
-use futures_util::stream::BoxStream;
+use futures_util::stream::{BoxStream, StreamExt as _};
 use http::header::AUTHORIZATION;
 use tonic::{Request as Call, Response, Status};
 
@@ -136,6 +136,8 @@ impl gateway_server::Gateway for LinkService {
         let (caller, request) = (caller_of(&request)?, request.into_inner());
         let frames = if request.confirmations {
             crate::standby::report::follow(self.0.clone(), caller, request).await?
+        } else if let Some(frame) = self.0.relay_position(&caller, &request).await {
+            futures_util::stream::iter([Ok(frame)]).boxed()
         } else {
             feed::follow(&self.0.local, self.0.draining.clone(), caller, request).await?
         };

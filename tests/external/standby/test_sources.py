@@ -146,7 +146,7 @@ def test_a_copied_message_does_not_cancel_a_schedule(deployment):
 
 
 def test_a_queue_keeps_its_jobs_for_a_stream_that_copies_its_mirror(deployment):
-    eu, us = deployment.add("eu"), deployment.add("us")
+    eu, us, ap = (deployment.add(name) for name in ("eu", "us", "ap"))
     eu.client.create_stream("jobs", retention="work-queue")
     eu.client.create_consumer("jobs", "workers")
     us.run("mirror create jobs --from eu")
@@ -156,4 +156,16 @@ def test_a_queue_keeps_its_jobs_for_a_stream_that_copies_its_mirror(deployment):
     assert eu.finish_jobs("jobs", "workers", len(JOBS)) == JOBS
     us.run("gateway resume eu")
     eventually(lambda: us.payloads("archive") == JOBS)
+    eventually(lambda: is_empty(eu, "jobs"))
+
+    # The mirror relays the hold and the positions of a cluster that cannot reach the writer.
+    ap.run("gateway pause eu")
+    ap.run("stream create remote --source us:jobs")
+    eventually(lambda: list(eu.client.stream("jobs").proto.copied_by) == ["archive", "remote"])
+    ap.run("gateway pause us")
+    publish(eu, "jobs", ["late"])
+    assert eu.finish_jobs("jobs", "workers", 1) == ["late"]
+    eventually(lambda: us.payloads("archive") == [*JOBS, "late"])
+    ap.run("gateway resume us")
+    eventually(lambda: ap.payloads("remote") == ["late"])
     eventually(lambda: is_empty(eu, "jobs"))
