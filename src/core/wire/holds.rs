@@ -12,7 +12,7 @@ use super::internal::v1::SourceHold;
 /// Time for which a new hold cannot end. Two nodes declare concurrently, so a list that predates the source can arrive later.
 const AGE_MIN_US: u64 = 10_000_000;
 /// Maximum number of awaited holds, and of each cluster's holds. Every log entry of a shard rewrites them.
-const HOLDS_MAX: usize = 256;
+pub const HOLDS_MAX: usize = 256;
 
 /// The holds that one cluster wants, by ID. The value is the name of the copying stream, or empty if that is a mirror.
 pub type Wanted = BTreeMap<u64, String>;

@@ -24,10 +24,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::Gateway;
 use crate::control::Origin;
 use crate::control::view::StreamView;
+use crate::error::CallError;
 use crate::in_flight::InFlightCalls;
 use crate::local::is_shared;
 use crate::model::StreamId;
-use crate::wire::holds::{Wanted, after_declaration};
+use crate::wire::holds::{HOLDS_MAX, Wanted, after_declaration};
 use crate::wire::{internal as pb, v1};
 
 /// Interval at which the catalog leader compares the sources with its last declarations.
@@ -37,6 +38,11 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// The same for an empty declaration, which a delayed earlier one may have overtaken.
 const EMPTY_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 const DECLARATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for the read barrier on the catalog. A cluster without a quorum must respond within [`DECLARATION_TIMEOUT`].
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that a client's request waits for its holds, and the interval between its attempts.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const CONCURRENT_UPDATES_MAX: usize = 16;
 /// Maximum number of mirrors that relay one request. Mirrors can form a cycle during a promotion.
 const HOPS_MAX: u32 = 8;
@@ -61,6 +67,12 @@ fn relay_target(stream: &StreamView) -> Option<&str> {
         return None;
     }
     stream.lags_behind().filter(|origin| !origin.is_empty())
+}
+
+/// Returns whether a stream does not have the hold `id` of `cluster`, although it is below its limit of holds.
+fn misses_hold(stream: &StreamView, cluster: &str, id: u64) -> bool {
+    let holds = || stream.holds.iter().filter(|hold| hold.cluster == cluster);
+    holds().all(|hold| hold.id != id) && holds().count() < HOLDS_MAX
 }
 
 impl Gateway {
@@ -165,7 +177,7 @@ impl Gateway {
     }
 
     /// Makes the holds of `cluster` match its declaration. Returns whether they do.
-    pub(super) async fn store_holds(&self, cluster: &str, declared: &pb::DeclaredSources) -> bool {
+    async fn store_holds(&self, cluster: &str, declared: &pb::DeclaredSources) -> bool {
         if !self.has_holds() {
             return false;
         }
@@ -222,41 +234,154 @@ impl Gateway {
         result.is_ok()
     }
 
-    /// Declares this cluster's sources in `cluster`, which can be this one. Returns whether the holds are in force.
-    async fn declare_in(&self, cluster: &str, declared: pb::DeclaredSources) -> bool {
-        let declare = async {
-            if cluster == self.local.cluster_name {
-                return self.store_holds(cluster, &declared).await;
-            }
-            let Ok(mut client) = self.links.client(cluster) else {
-                return false;
-            };
-            let request = self.local.as_cluster(pb::CompareCopiesRequest {
-                sources: Some(declared),
-                ..pb::CompareCopiesRequest::default()
-            });
-            let response = client.compare_copies(request).await;
-            response.is_ok_and(|response| response.get_ref().has_holds)
-        };
-        timeout(DECLARATION_TIMEOUT, declare).await.unwrap_or(false)
+    /// Stores the declaration of `cluster`, which can be this one, and checks the holds that it needs.
+    pub(super) async fn accept_declaration(
+        &self,
+        cluster: &str,
+        declared: &pb::DeclaredSources,
+    ) -> pb::CompareCopiesResponse {
+        // This node's catalog may not have a source stream that was just created.
+        let is_current = declared.sources.is_empty()
+            || cluster == self.local.cluster_name
+            || matches!(
+                timeout(BARRIER_TIMEOUT, self.local.control.catch_up()).await,
+                Ok(Ok(()))
+            );
+        let has_holds = is_current && self.store_holds(cluster, declared).await;
+        let is_pending = self.has_holds() && self.is_pending(cluster, declared, is_current).await;
+        pb::CompareCopiesResponse {
+            has_holds,
+            is_pending,
+            ..pb::CompareCopiesResponse::default()
+        }
     }
 
-    /// Places the holds that a new or edited stream needs, without waiting for the catalog leader to do so.
-    pub(super) async fn declare_sources_of(&self, stream: &StreamView) {
+    /// Returns whether a needed hold is not in force here, or at a reachable origin. `is_current` is false if this node's
+    /// catalog may be stale.
+    async fn is_pending(&self, cluster: &str, declared: &pb::DeclaredSources, is_current: bool) -> bool {
+        let view = self.local.control.view();
+        let mut origins = BTreeSet::<String>::new();
+        for source in &declared.sources {
+            if !declared.needed.contains(&source.id) {
+                continue;
+            }
+            let is_direct = source.cluster == self.local.cluster_name;
+            if is_direct && !is_current && view.stream(&source.namespace, &source.stream).is_none() {
+                return true;
+            }
+            let Some(stream) = self.stream_to_hold(source) else {
+                continue;
+            };
+            if misses_hold(&stream, cluster, source.id) || !view.shards_behind(stream.id).is_empty() {
+                return true;
+            }
+            if is_direct && declared.hops < HOPS_MAX {
+                origins.extend(relay_target(&stream).map(str::to_owned));
+            }
+        }
+        for origin in origins {
+            let relayed = pb::DeclaredSources {
+                needed: declared.needed.clone(),
+                hops: declared.hops + 1,
+                ..self.own_sources()
+            };
+            let is_pending = match self.declare_remotely(&origin, relayed).await {
+                Ok(response) => response.is_pending,
+                Err(error) => matches!(error, CallError::Transport(_) | CallError::NoResponse(_)),
+            };
+            if is_pending {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn declare_remotely(
+        &self,
+        cluster: &str,
+        declared: pb::DeclaredSources,
+    ) -> Result<pb::CompareCopiesResponse, CallError> {
+        let mut client = self.links.client(cluster)?;
+        let request = self.local.as_cluster(pb::CompareCopiesRequest {
+            sources: Some(declared),
+            ..pb::CompareCopiesRequest::default()
+        });
+        match timeout(DECLARATION_TIMEOUT, client.compare_copies(request)).await {
+            Ok(response) => Ok(response?.into_inner()),
+            Err(_) => Err(CallError::NoResponse(DECLARATION_TIMEOUT)),
+        }
+    }
+
+    /// Declares this cluster's sources in `cluster`, which can be this one.
+    async fn declare_in(
+        &self,
+        cluster: &str,
+        declared: pb::DeclaredSources,
+    ) -> Result<pb::CompareCopiesResponse, CallError> {
+        if cluster != self.local.cluster_name {
+            return self.declare_remotely(cluster, declared).await;
+        }
+        let response = timeout(DECLARATION_TIMEOUT, self.accept_declaration(cluster, &declared)).await;
+        response.map_err(|_| CallError::NoResponse(DECLARATION_TIMEOUT))
+    }
+
+    /// Places the holds that a new or edited stream needs, without waiting for the catalog leader to do so. Returns false if
+    /// a reachable cluster has not confirmed them in time.
+    pub(super) async fn declare_sources_of(&self, stream: &StreamView) -> bool {
         let own = self.local.cluster_name.as_str();
         let writers = Vec::from_iter(stream.spec.sources.iter().map(|source| self.writer_of(stream, source)));
         let mut clusters = BTreeSet::from_iter(writers.iter().map(String::as_str));
         if deletes_on_ack(&stream.spec) {
             clusters.insert(own);
         }
-        if !self.has_holds() || clusters.is_empty() {
-            return;
+        if !self.has_holds() {
+            return true;
         }
-        let declare = |cluster| async move {
-            // The catalog leader may be making the same change, so that one attempt fails.
-            self.declare_in(cluster, self.own_sources()).await || self.declare_in(cluster, self.own_sources()).await
+        let mut placements = Vec::new();
+        for cluster in clusters {
+            placements.push(self.await_holds(stream, cluster));
+        }
+        !join_all(placements).await.contains(&false)
+    }
+
+    /// Returns this cluster's sources, and marks those of `stream` and those that read it as needed.
+    fn sources_needed_by(&self, stream: &StreamView) -> pb::DeclaredSources {
+        let (mut declared, spec) = (self.own_sources(), &stream.spec);
+        let readers = declared
+            .sources
+            .iter()
+            .filter(|source| source.namespace == spec.namespace && source.stream == spec.name);
+        let own = spec.sources.iter().map(|source| hold_id(stream.id, source));
+        declared.needed = own.chain(readers.map(|source| source.id)).collect();
+        declared
+    }
+
+    /// Repeats the declaration in `cluster` until the holds that `stream` needs are in force. An unreachable cluster counts as
+    /// a success, because it must not stop this one.
+    async fn await_holds(&self, stream: &StreamView, cluster: &str) -> bool {
+        let link = self.links.get(cluster);
+        let is_reachable = || cluster == self.local.cluster_name || link.as_ref().is_some_and(|link| link.is_up());
+        if !is_reachable() {
+            return true;
+        }
+        let attempts = async {
+            loop {
+                match self.declare_in(cluster, self.sources_needed_by(stream)).await {
+                    Ok(response) if !response.is_pending => return,
+                    // The cluster does not let this one copy its streams.
+                    Err(CallError::Status(_)) => return,
+                    Err(CallError::Transport(_)) => {
+                        if let Some(link) = &link {
+                            link.report_broken();
+                        }
+                    }
+                    Ok(_) | Err(_) => {}
+                }
+                sleep(RETRY_INTERVAL).await;
+            }
         };
-        join_all(Vec::from_iter(clusters.into_iter().map(declare))).await;
+        let is_placed = timeout(PLACEMENT_TIMEOUT, attempts).await.is_ok();
+        is_placed || !is_reachable()
     }
 
     /// Ends the holds of the clusters that may no longer copy this cluster's streams.
@@ -293,7 +418,8 @@ impl Gateway {
                     }
                     let declared = declared.clone();
                     calls.start(Some(cluster.clone()), async move {
-                        let is_settled = this.declare_in(&cluster, declared).await && is_empty;
+                        let response = this.declare_in(&cluster, declared).await;
+                        let is_settled = response.is_ok_and(|response| response.has_holds) && is_empty;
                         let interval = if is_settled {
                             EMPTY_REPEAT_INTERVAL
                         } else {

@@ -221,7 +221,7 @@ impl Links for Gateway {
         Box::pin(self.mirrors.barrier(stream, shards))
     }
 
-    fn place_holds<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, ()> {
+    fn place_holds<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, bool> {
         Box::pin(self.declare_sources_of(stream))
     }
 

@@ -169,3 +169,21 @@ def test_a_queue_keeps_its_jobs_for_a_stream_that_copies_its_mirror(deployment):
     ap.run("gateway resume us")
     eventually(lambda: ap.payloads("remote") == ["late"])
     eventually(lambda: is_empty(eu, "jobs"))
+
+
+def test_a_new_source_fails_until_its_queue_has_the_hold(deployment):
+    eu, us = deployment.add("eu", nodes=3), deployment.add("us")
+    eu.client.create_stream("clicks")
+    eu.client.create_stream("events", retention="interest")
+    for node in eu.nodes[1:]:
+        node.kill()
+
+    def create(source):
+        spec = {"name": f"all-{source}", "sources": [{"cluster": "eu", "stream": source}]}
+        return us.http("POST", "/mainstem.v1.StreamService/CreateStream", json.dumps({"spec": spec}))
+
+    assert create("clicks")[0] == 200
+    eventually(lambda: us.link_states() == ["LINK_STATE_UP"])
+    assert "NOT_SETTLED" in create("events")[1]
+    eu.nodes[1].start()
+    eventually(lambda: create("events")[0] == 200)

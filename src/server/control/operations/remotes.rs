@@ -65,8 +65,8 @@ pub trait Links: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<(), BarrierError>>;
 
     /// Waits until a stream that was just created or edited keeps its messages for its readers, and its sources keep theirs
-    /// for it. An unreachable cluster does so later.
-    fn place_holds<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, ()>;
+    /// for it. An unreachable cluster does so later. Returns false if a reachable one has not done so in time.
+    fn place_holds<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, bool>;
 
     /// Returns the mirrored shards that this node leads.
     fn mirrored(&self) -> Vec<pb::MirroredShard>;
@@ -224,10 +224,11 @@ impl Operations {
     }
 
     /// See [`Links::place_holds`].
-    pub async fn place_holds(&self, stream: &StreamView) {
-        if let Ok(links) = self.links() {
-            links.place_holds(stream).await;
-        }
+    pub async fn place_holds(&self, stream: &StreamView) -> bool {
+        let Ok(links) = self.links() else {
+            return true;
+        };
+        links.place_holds(stream).await
     }
 
     /// See [`Links::declare`].

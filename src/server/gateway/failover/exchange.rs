@@ -176,12 +176,7 @@ impl Gateway {
         request: pb::CompareCopiesRequest,
     ) -> pb::CompareCopiesResponse {
         if let Some(declared) = &request.sources {
-            // This node's catalog may not have a source stream that was just created.
-            let is_current = declared.sources.is_empty() || self.local.control.catch_up().await.is_ok();
-            return pb::CompareCopiesResponse {
-                has_holds: is_current && self.store_holds(caller, declared).await,
-                ..pb::CompareCopiesResponse::default()
-            };
+            return self.accept_declaration(caller, declared).await;
         }
         let mut copies = Vec::new();
         let announced = &request.copies[..request.copies.len().min(COPIES_MAX)];

@@ -42,6 +42,16 @@ const PAGE_MAX: u32 = PAGE_SIZE_MAX;
 /// Size of a page without its streams, which is mostly the next page token.
 const PAGE_OVERHEAD: usize = 1 << 10;
 
+/// Fails if the holds of a new or edited stream are not known to be in force.
+fn check_holds(has_holds: bool) -> Result<(), ServiceError> {
+    if has_holds {
+        return Ok(());
+    }
+    let message = "the settings are stored, but a source has not confirmed in time that it keeps acknowledged messages until \
+        they are copied; repeat the request";
+    Err(ServiceError::new(reason::NOT_SETTLED, message))
+}
+
 /// Handles requests that manage streams.
 pub struct StreamHandler {
     pub(crate) broker: Arc<Broker>,
@@ -113,8 +123,9 @@ impl StreamHandler {
         if !existed {
             self.warn_if_duplicate(&stream);
         }
-        self.operations.place_holds(&stream).await;
+        let has_holds = self.operations.place_holds(&stream).await;
         self.announce(reservation, &stream).await;
+        check_holds(has_holds)?;
         // A level that an operator or a failover has lowered does not count, because programs must be able to start.
         let stream = if asks_for_standby && stream.is_being_raised() {
             self.await_raised(&stream, &stream.spec.standby).await?
@@ -250,9 +261,8 @@ impl StreamHandler {
             .await
             .map_err(|error| redact(context, &namespace, error))
             .map_err(|error| self.resolver.with_cluster_hint(error, &namespace, &name))?;
-        if paths.iter().any(|path| path == "sources") {
-            self.operations.place_holds(&stream).await;
-        }
+        let edits_sources = paths.iter().any(|path| path == "sources");
+        let has_holds = !edits_sources || self.operations.place_holds(&stream).await;
         if paths.iter().any(|path| path == "shards") {
             self.extend_consumers(&stream)
                 .await
@@ -271,6 +281,7 @@ impl StreamHandler {
             };
             self.resolver.await_standby(&stream, need).await?;
         }
+        check_holds(has_holds)?;
         Ok(v1::UpdateStreamResponse {
             stream: Some(self.describe(&stream).await),
         })
