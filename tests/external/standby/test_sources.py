@@ -106,6 +106,11 @@ def test_a_message_that_a_copy_skips_fails_health(deployment):
     eventually(lambda: eu.payloads("archive") == ["small"])
     eventually(lambda: "has skipped up to 1 messages" in eu.run("cluster health", succeeds=None))
 
+    # A queue's subject is full only until the next ack.
+    eu.run("stream create jobs --source clicks --retention work-queue --max-per-subject 1")
+    eu.client.create_consumer("jobs", "workers")
+    assert [eu.finish_jobs("jobs", "workers", 1) for _ in range(2)] == [["x" * 500], ["small"]]
+
 
 def test_a_restored_queue_keeps_finished_jobs_for_its_former_copies(deployment, tmp_path):
     eu, us = deployment.add("eu"), deployment.add("us")

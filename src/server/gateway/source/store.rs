@@ -218,6 +218,12 @@ pub(super) async fn store(
     Ok(skipped)
 }
 
+/// Returns whether a stream will never accept a single message that it has rejected. Acks free a queue's full subject.
+fn is_permanent(stream: &StreamView, rejection: PublishRejection) -> bool {
+    let awaits_acks = stream.spec.is_queue() && matches!(rejection, PublishRejection::SubjectFull { .. });
+    rejection.retry() == RetryClass::CannotWork && !awaits_acks
+}
+
 /// Retries a permanently rejected batch one message at a time, and skips only the messages that are rejected again.
 async fn store_individually(
     broker: &Broker,
@@ -244,7 +250,7 @@ async fn store_individually(
             let stored = submit_all(broker, stream, accesses, &[(part.shard, batch, stamp, original)]).await?;
             match stored.into_iter().next().ok_or(SourceError::NoResponse)?? {
                 ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => break,
-                ItemOutcome::Rejected(rejection) if is_message && rejection.retry() == RetryClass::CannotWork => {
+                ItemOutcome::Rejected(rejection) if is_message && is_permanent(stream, rejection) => {
                     skipped.push(unstorable.handle(Skipped {
                         sequence: *sequence,
                         why: SkipReason::Rejected(rejection),
