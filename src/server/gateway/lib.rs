@@ -217,7 +217,7 @@ impl Links for Gateway {
         &'a self,
         stream: &'a StreamView,
         shards: Vec<u32>,
-    ) -> BoxFuture<'a, Result<(), BarrierError>> {
+    ) -> BoxFuture<'a, Result<bool, BarrierError>> {
         Box::pin(self.mirrors.barrier(stream, shards))
     }
 

@@ -2,10 +2,13 @@
 
 import os
 
+import grpc
 import pytest
 
 from deployment import create_stream, eventually
 from kafka_producer import KafkaProducer
+from mainstem.v1.decoded_pb2 import TailRequest
+from mainstem.v1.decoded_pb2_grpc import DecodedServiceStub
 from servers import ANY_PORT
 
 FILLERS = 12
@@ -55,6 +58,17 @@ def test_id_that_was_purged_in_a_backlog_is_reusable(deployment, chain):
     promote_last_mirror(deployment, chain)
 
     assert not ap.client.publish("orders.a", "corrected", id="a").duplicate
+
+
+def test_idle_reader_fails_if_the_mirror_in_the_middle_is_stale(deployment, chain):
+    eu, _, ap = chain
+    start_backlog(deployment, chain)
+    with grpc.insecure_channel(ap.address) as channel:
+        frames = DecodedServiceStub(channel).Tail(TailRequest(stream="orders"), timeout=30)
+        next(frames)
+        eu.client.publish("orders.a", "unseen")
+        with pytest.raises(grpc.RpcError, match="may be out of date"):
+            list(frames)
 
 
 def test_producer_of_a_placeholder_is_remembered(deployment, chain):

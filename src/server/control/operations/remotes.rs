@@ -58,11 +58,12 @@ pub trait Links: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<(), LinkError>>;
 
     /// Waits until these shards of a mirror have every change that the stream's writer had acknowledged before this call.
+    /// Returns whether the origin is itself a mirror.
     fn mirror_barrier<'a>(
         &'a self,
         stream: &'a StreamView,
         shards: Vec<u32>,
-    ) -> BoxFuture<'a, Result<(), BarrierError>>;
+    ) -> BoxFuture<'a, Result<bool, BarrierError>>;
 
     /// Waits until a stream that was just created or edited keeps its messages for its readers, and its sources keep theirs
     /// for it. An unreachable cluster does so later. Returns false if a reachable one has not done so in time.
@@ -217,7 +218,7 @@ impl Operations {
     }
 
     /// See [`Links::mirror_barrier`].
-    pub async fn mirror_barrier(&self, stream: &StreamView, shards: Vec<u32>) -> Result<(), BarrierError> {
+    pub async fn mirror_barrier(&self, stream: &StreamView, shards: Vec<u32>) -> Result<bool, BarrierError> {
         let origin = stream.lags_behind().unwrap_or_default();
         let links = self.links().map_err(|error| BarrierError::unreachable(origin, error))?;
         links.mirror_barrier(stream, shards).await

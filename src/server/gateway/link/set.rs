@@ -148,7 +148,12 @@ impl LinkSet {
     }
 
     /// Sends a probe to `cluster`. If its copy is not the stream's writer, sends the probe to the cluster that it names.
-    pub async fn probe_writer(&self, cluster: &str, request: pb::FollowRequest) -> Result<pb::FollowFrame, CallError> {
+    /// Returns the last cluster with its response.
+    pub async fn probe_writer(
+        &self,
+        cluster: &str,
+        request: pb::FollowRequest,
+    ) -> Result<(String, pb::FollowFrame), CallError> {
         let mut cluster = cluster.to_owned();
         // A longer chain is a cycle.
         for _ in 0..=self.names().len() {
@@ -156,7 +161,7 @@ impl LinkSet {
             match frame.copy.as_ref().map(|copy| &copy.writer) {
                 Some(writer) if !writer.is_empty() && *writer != self.local.cluster_name => cluster.clone_from(writer),
                 // During a planned promotion, the former writer names this cluster.
-                Some(_) | None => return Ok(frame),
+                Some(_) | None => return Ok((cluster, frame)),
             }
         }
         Err(CallError::NoWriter)

@@ -3,6 +3,7 @@
 //!
 //! Forwarding the read would send every message over the link once per reader, and would need the user's grants in the
 //! writer's cluster. A session runs this barrier once. After that, its heartbeats only check that the link is up.
+//! The link to an origin that is itself a mirror says nothing about the writer, so such a session repeats the barrier.
 
 use std::time::Duration;
 
@@ -42,12 +43,13 @@ fn has_reached(at: &Positions, frame: &pb::FollowFrame) -> bool {
 
 impl Mirrors {
     /// Waits until these shards have every change that the stream's writer had acknowledged before this call.
-    pub(crate) async fn barrier(&self, stream: &StreamView, shards: Vec<u32>) -> Result<(), BarrierError> {
+    /// Returns whether the origin is itself a mirror.
+    pub(crate) async fn barrier(&self, stream: &StreamView, shards: Vec<u32>) -> Result<bool, BarrierError> {
         let barriers = shards.into_iter().map(|shard| self.shard_barrier(stream, shard));
-        try_join_all(Vec::from_iter(barriers)).await.map(drop)
+        Ok(try_join_all(Vec::from_iter(barriers)).await?.contains(&true))
     }
 
-    async fn shard_barrier(&self, stream: &StreamView, shard: u32) -> Result<(), BarrierError> {
+    async fn shard_barrier(&self, stream: &StreamView, shard: u32) -> Result<bool, BarrierError> {
         let origin = stream.lags_behind().unwrap_or_default();
         let request = pb::FollowRequest {
             stream_id: stream.id.to_string(),
@@ -63,9 +65,9 @@ impl Mirrors {
             let cluster = origin.to_owned();
             return Err(BarrierError::Rejected { cluster, cause });
         }
-        let frame = frame.map_err(|error| BarrierError::unreachable(origin, error))?;
+        let (writer, frame) = frame.map_err(|error| BarrierError::unreachable(origin, error))?;
         match timeout(CATCH_UP_TIMEOUT, self.catch_up(stream, shard, frame)).await {
-            Ok(Ok(true)) => Ok(()),
+            Ok(Ok(true)) => Ok(writer != origin),
             Ok(Ok(false) | Err(_)) | Err(_) => Err(BarrierError::Behind {
                 cluster: origin.to_owned(),
             }),

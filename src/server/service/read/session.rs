@@ -53,6 +53,8 @@ struct Session {
     context: RequestContext,
     stream: Arc<StreamView>,
     consistency: Consistency,
+    /// The stream is the mirror of a mirror, so each heartbeat needs a read barrier on the writer.
+    is_chained: bool,
     format: Format,
     places: Vec<ShardPlace>,
     /// One reader for each shard.
@@ -286,6 +288,15 @@ impl Session {
     async fn send_heartbeat(&mut self, tail_check: &mut TailCheck, output: &Output) -> Result<(), End> {
         end_if_stalled(output)?;
         self.handler.check_link(&self.context, &self.stream, self.consistency)?;
+        if self.is_chained
+            && let Some(stream) = self.handler.broker.view().stream_by_id(self.stream.id)
+            && let Ok(shards) = self.accesses()
+        {
+            let barrier = self
+                .handler
+                .await_writer(&self.context, &stream, &shards, self.consistency);
+            self.is_chained = barrier.await?;
+        }
         let confirmed = tail_check.for_heartbeat(&self.handler.broker, self.accesses()).await;
         self.leave_if_cut_off(confirmed.map_err(ServiceError::from)?)?;
         // Skip the heartbeat if the queue is full. The next heartbeat checks again whether the client has stalled.

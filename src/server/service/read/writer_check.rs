@@ -35,15 +35,16 @@ fn error_of(stream: &StreamView, error: &BarrierError) -> ServiceError {
 
 impl ReadHandler {
     /// Waits until these shards of a mirror have every change that the writer had acknowledged before this call.
+    /// Returns whether the stream is the mirror of a mirror.
     pub(super) async fn await_writer(
         &self,
         context: &RequestContext,
         stream: &StreamView,
         shards: &[ShardAccess],
         consistency: Consistency,
-    ) -> Result<(), ServiceError> {
+    ) -> Result<bool, ServiceError> {
         if origin_to_ask(context, stream, consistency).is_none() {
-            return Ok(());
+            return Ok(false);
         }
         let shards = shards.iter().map(|shard| shard.place.index).collect();
         let result = self.resolver.operations.mirror_barrier(stream, shards).await;

@@ -38,7 +38,7 @@ pub(super) async fn open(
     let filters = filters_of(&open.filters)?;
     let consistency = consistency_of(open.consistency)?;
     let mut retries = 0;
-    let (stream, accesses, starts) = loop {
+    let (stream, accesses, starts, is_chained) = loop {
         let stream = handler
             .resolver
             .stream_to_read(&open.namespace, &open.stream, open.consistency())
@@ -47,9 +47,9 @@ pub(super) async fn open(
             .broker
             .shards_of(&stream, &open.shards)
             .map_err(ServiceError::from)?;
-        handler.await_writer(&context, &stream, &accesses, consistency).await?;
+        let is_chained = handler.await_writer(&context, &stream, &accesses, consistency).await?;
         match resolve_start(&handler.broker, &stream, &mut accesses, open.start.clone(), consistency).await {
-            Ok(starts) => break (stream, accesses, starts),
+            Ok(starts) => break (stream, accesses, starts, is_chained),
             Err(error) => handler.resolver.refresh_view_or_fail(error, &mut retries).await?,
         }
     };
@@ -90,6 +90,7 @@ pub(super) async fn open(
         context,
         stream,
         consistency,
+        is_chained,
         format,
         places: accesses.iter().map(|access| access.place).collect(),
         resync: resync::Resync::new(&open, &readers),
