@@ -17,6 +17,14 @@ use crate::model::transform::{Transform, TransformError};
 /// a JSON object, in which each setting is a pair of its value and a fingerprint.
 pub const CONFIG_KEY: &str = mainstem_protocol::wire::jetstream_keys::CONFIG_KEY;
 
+/// The first of 2³² producer epochs that are reserved for the messages of NATS clients. It is part of the disk format.
+pub const FIRST_PRODUCER_EPOCH: u64 = 0xFF4E_4154_0000_0000;
+
+/// Returns whether a batch with this producer epoch came from NATS clients. A copy takes the scope of message IDs from it.
+pub fn is_producer_epoch(epoch: u64) -> bool {
+    epoch >> 32 == FIRST_PRODUCER_EPOCH >> 32
+}
+
 /// Returns the stream's settings, or `None` if it has the native rules for sources and transforms.
 pub fn settings(spec: &StreamSpec) -> Option<JetStreamSettings> {
     jetstream_keys::decode(&spec.metadata)

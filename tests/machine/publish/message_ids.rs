@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use mainstem::machine::ItemOutcome;
+use mainstem::model::Sequence;
 use mainstem::model::batch::Codec;
 use mainstem_core::wire::internal::v1::{self as pb, group_command::Op};
+use mainstem_core::wire::jetstream::FIRST_PRODUCER_EPOCH;
 use prost::Message as _;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
+use crate::support::copies::Copy;
 use crate::support::replica::Replica;
 use crate::support::{Record, SHARD, encode};
 
@@ -188,4 +191,32 @@ fn id_of_a_nats_client_is_unique_in_the_shard() {
     replica.publish_items(2, vec![item]);
     assert_eq!(replica.shard().messages(), 2);
     assert_eq!(publish(&mut replica, 3, &[id("us", "nats")]), NONE);
+}
+
+#[test]
+fn id_of_a_nats_client_keeps_its_scope_after_a_promotion() {
+    let config = |follows, epoch_mark| pb::ShardConfig {
+        duplicate_window_us: WINDOW,
+        duplicate_ids_max: 100,
+        follows,
+        epoch_mark,
+        ..pb::ShardConfig::default()
+    };
+    let from_nats = |subject, producer_id| pb::PublishItem {
+        batch: encode(&[record(subject, Some("1001".into()))], Codec::None),
+        producer: Some(pb::ProducerStamp {
+            producer_id,
+            epoch: FIRST_PRODUCER_EPOCH + 1,
+            sequence: 1,
+        }),
+        is_jetstream: true,
+        ..pb::PublishItem::default()
+    };
+    let (mut origin, mut mirror) = (Copy::new(config(false, 0)), Copy::new(config(true, 0)));
+    origin.publish(1, vec![from_nats("eu", 1)]);
+    mirror.mirror(&origin.part(Sequence::FIRST, 1));
+    mirror.configure(config(false, 7));
+
+    let outcomes = mirror.publish(2, vec![from_nats("us", 2)]);
+    assert!(matches!(outcomes[..], [ItemOutcome::AllDuplicates(_)]), "{outcomes:?}");
 }

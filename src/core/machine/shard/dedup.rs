@@ -387,8 +387,8 @@ impl Deduplication {
     }
 
     /// See [`IdWindow::insert_mirrored`].
-    pub fn insert_mirrored_id(&mut self, level: u32, subject: &[u8], id: &str, sequence: Sequence) {
-        self.ids.insert_mirrored(level, subject, id, sequence);
+    pub fn insert_mirrored_id(&mut self, level: u32, id: MessageId<'_>, sequence: Sequence) {
+        self.ids.insert_mirrored(level, id, sequence);
     }
 
     pub fn write_superseded_ids(&mut self, sink: &mut dyn ShardSink) {

@@ -4,8 +4,8 @@
 //! the probability of any collision is below 10⁻¹⁷ per year. A shorter hash would have to be verified against the full
 //! ID, at the cost of one disk read per retried message.
 //!
-//! The ID of a NATS client is hashed without its subject, and is looked up in both forms. A batch does not record its
-//! protocol, so a mirror or a restored shard has these IDs by subject. IDs from below feature level 7 have no subject
+//! The ID of a NATS client is hashed without its subject, and is looked up in both forms. A mirror or a restored
+//! shard recognises such an ID by the producer epoch of its batch. IDs from below feature level 7 have no subject
 //! either, and match messages of every subject until they expire.
 
 use std::ops::Range;

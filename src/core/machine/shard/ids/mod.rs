@@ -156,7 +156,7 @@ impl IdWindow {
         let in_subject = Fingerprint::in_subject(message.subject, message.id);
         match message.scope {
             IdScope::Subject => self.insert_fingerprint(in_subject, sequence),
-            // A copy cannot tell which messages came from NATS clients, so it has their IDs by subject.
+            // An import, or a copy of the batches of release 0.4.0, has the IDs of NATS clients by subject.
             IdScope::Shard => match self.find_stored(in_subject) {
                 Some(original) => Err(original),
                 None => self.insert_fingerprint(Fingerprint::in_shard(message.id), sequence),
@@ -179,14 +179,17 @@ impl IdWindow {
     /// Adds the ID of a mirrored message. A duplicate means that the origin had forgotten the ID, for example after a
     /// purge. From feature level 4, the ID then moves to the new message, and the caller must call
     /// [`write_superseded`](Self::write_superseded) before any block expires.
-    pub fn insert_mirrored(&mut self, level: u32, subject: &[u8], id: &str, sequence: Sequence) {
+    pub fn insert_mirrored(&mut self, level: u32, message: MessageId<'_>, sequence: Sequence) {
         if Feature::SubjectIds.is_active(level) {
-            self.supersede(Fingerprint::in_subject(subject, id), sequence);
+            let fingerprint = match message.scope {
+                IdScope::Subject => Fingerprint::in_subject(message.subject, message.id),
+                IdScope::Shard => Fingerprint::in_shard(message.id),
+            };
+            self.supersede(fingerprint, sequence);
         } else if FrozenRule::ReusedIds.is_active(level) {
-            self.supersede(Fingerprint::of(id), sequence);
+            self.supersede(Fingerprint::of(message.id), sequence);
         } else {
-            let scope = IdScope::Shard;
-            let _ = self.insert(level, MessageId { id, subject, scope }, sequence);
+            let _ = self.insert(level, message, sequence);
         }
     }
 

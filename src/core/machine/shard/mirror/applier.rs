@@ -9,6 +9,7 @@ use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::machine::shard::dedup::Deduplication;
 use crate::machine::shard::ids::deleted::DeletedIds;
 use crate::machine::shard::ids::mirrored::OriginIds;
+use crate::machine::shard::ids::{IdScope, MessageId};
 use crate::machine::shard::publish::sources::SourcePositions;
 use crate::machine::shard::publish::subjects::Subjects;
 use crate::machine::shard::retention::Retention;
@@ -17,6 +18,7 @@ use crate::machine::shard::store::trim::{Rule, Trimmed};
 use crate::machine::shard::store::{GAP_MAX, MessageStore, single};
 use crate::model::{OF_SCHEDULE, OF_SOURCE, Sequence, StoredBatch, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
+use crate::wire::jetstream;
 use crate::wire::v1::DiscardPolicy;
 
 /// Maximum number of sequences that one entry stores as deleted messages in order to keep a mirror's older ones.
@@ -272,6 +274,14 @@ impl MirrorApplier<'_> {
         subjects: &mut Subjects,
     ) -> Result<Option<()>, ViewError> {
         let remembers_ids = self.dedup.is_in_window(self.config, batch.append_time);
+        let scope = if batch
+            .producer
+            .is_some_and(|number| jetstream::is_producer_epoch(number.epoch))
+        {
+            IdScope::Shard
+        } else {
+            IdScope::Subject
+        };
         let (mut next, mut bytes, mut messages) = (self.store.tail(), 0, 0);
         let mut rejected = batch.rejected.iter().copied().peekable();
         let view = self.store.open(&batch)?;
@@ -295,9 +305,11 @@ impl MirrorApplier<'_> {
                 _ if !remembers_ids => {}
                 Some(_) if known.is_forgotten(next) => self.dedup.count_skipped_id(self.store.level()),
                 None if known.is_forgotten(next) => {}
-                Some(id) => self
-                    .dedup
-                    .insert_mirrored_id(self.store.level(), brief.subject, id, next),
+                Some(id) => {
+                    let subject = brief.subject;
+                    let id = MessageId { id, subject, scope };
+                    self.dedup.insert_mirrored_id(self.store.level(), id, next);
+                }
                 None => self.dedup.insert_deleted_id(&self.deleted_ids, next),
             }
             next = next.plus(1);

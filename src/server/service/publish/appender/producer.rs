@@ -66,7 +66,7 @@ impl<R: Receipt> Producer<R> {
     pub fn new(appender: &Arc<Appender<R>>, stream: Arc<StreamView>, shard: u32) -> Self {
         let stamp = pb::ProducerStamp {
             producer_id: rand::random_range(1..=u64::MAX >> 1),
-            epoch: 1,
+            epoch: crate::wire::jetstream::FIRST_PRODUCER_EPOCH,
             sequence: 0,
         };
         Self {

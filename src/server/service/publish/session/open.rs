@@ -46,10 +46,12 @@ pub(super) async fn open(
             "a producer id must be 1 or more; omit it to have one assigned",
         ));
     }
-    if open.producer_epoch.is_some_and(crate::wire::kafka::counts_records) {
+    let is_reserved =
+        |epoch| crate::wire::kafka::counts_records(epoch) || crate::wire::jetstream::is_producer_epoch(epoch);
+    if open.producer_epoch.is_some_and(is_reserved) {
         return Err(ServiceError::new(
             reason::BAD_PRODUCER,
-            "this producer epoch is reserved for Kafka clients",
+            "this producer epoch is reserved for Kafka and NATS clients",
         ));
     }
     // IDs are random, so that different nodes do not assign the same one.
