@@ -30,7 +30,7 @@ pub enum Discard {
     /// The oldest messages are removed.
     #[default]
     Old,
-    /// New messages are rejected.
+    /// New messages are rejected. A queue also rejects them at its limit per subject.
     New,
     /// Like `New`, but a new message is also rejected if its subject has reached
     /// [`max_per_subject`](StreamConfig::max_per_subject).
@@ -125,7 +125,13 @@ impl StreamConfig {
             Discard::New | Discard::NewPerSubject => v1::DiscardPolicy::New,
         });
         self.spec.discard_new_per_subject = discard == Discard::NewPerSubject;
-        self.paths.extend(["limits.discard", "discard_new_per_subject"]);
+        self.paths.insert("limits.discard");
+        // Without this path, the server chooses the value, which is true for a queue with a limit per subject.
+        if discard == Discard::NewPerSubject {
+            self.paths.insert("discard_new_per_subject");
+        } else {
+            self.paths.remove("discard_new_per_subject");
+        }
         self
     }
 

@@ -42,6 +42,9 @@ async fn typed_settings_create_and_edit() {
         ),
         (None, Some(1 << 20), Some(100), proto::DiscardPolicy::New)
     );
+    let edit = StreamConfig::new("jobs").max_per_subject(1).discard(Discard::New);
+    let spec = client.edit_stream(edit).await.unwrap().spec.unwrap();
+    assert!(spec.discard_new_per_subject);
     let fixed = client.edit_stream(StreamConfig::new("jobs").shards(2)).await;
     assert!(fixed.unwrap_err().message.contains("immutable"));
 
