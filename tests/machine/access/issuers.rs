@@ -179,3 +179,25 @@ fn carried_token_needs_an_issuer_that_lists_its_home() {
     catalog.apply_ok(update("eu/shop", |edit| edit.remove_credentials = vec![token().id]));
     assert_eq!(holder(&catalog), None);
 }
+
+#[test]
+fn token_match_is_carried_without_a_grant() {
+    let mut catalog = catalog_with_issuer();
+    catalog.apply_ok(link(&[v1::RemoteRight::Publish]));
+    let Op::CarryUsers(mut person) = carry(&catalog, vec![token()]) else {
+        unreachable!()
+    };
+    person.stored[0].grants.clear();
+    person.stored[0].disabled = true;
+    catalog.apply_ok(Op::CarryUsers(person));
+    assert!(catalog.machine.access().effective_user("eu/shop").is_none());
+
+    catalog.apply_ok(set(|request, issuer| {
+        (request.replace, issuer.carried_from) = (true, strings(&["eu"]))
+    }));
+    let access = catalog.machine.access();
+    assert!(access.token_holder(&"sso:sub=shop".parse().unwrap()).is_some());
+    // Backups and `region adopt` must keep the match too.
+    let person = access.effective_user("eu/shop").unwrap();
+    assert!(person.disabled && person.credentials.len() == 1);
+}

@@ -2,7 +2,8 @@
 //!
 //! A copy has all the grants that the user has at home. The link and its policy are applied on each lookup, so changing
 //! them rewrites no user and needs no contact with the home cluster. It raises the access revision, so sessions are
-//! checked again. A copy without a grant on a protected stream is neither listed nor accepted.
+//! checked again. A copy without a grant on a protected stream is neither listed nor accepted, unless it has a token match.
+//! Ignoring that match would let its tokens fall through to a later rule, and gain the rights of a group.
 //!
 //! Among linked clusters whose users have the same credential, the first by name wins.
 
@@ -116,15 +117,26 @@ impl AccessView {
             .map(|(_, copy)| copy)
     }
 
-    /// Returns a user and the link to its home, if the user has a grant on a stream that the link's policy protects.
+    /// Returns a user and the link to its home, if the user has a grant on a stream that the link's policy protects, or a
+    /// token match that applies here.
     pub(super) fn carried(&self, name: &str) -> Option<(&Arc<UserView>, &Arc<LinkScope>)> {
         let home = self.sharing_link(split_user_name(name).0?)?;
         let user = &self.copies.users.get(name)?.user;
-        let is_carried = user
+        let has_grant = user
             .grants
             .iter()
             .any(|grant| home.protected_parts(grant).next().is_some());
-        is_carried.then_some((user, home))
+        let mut matches = user.record.credentials.iter().filter_map(token_match);
+        (has_grant || matches.any(|token| self.shares_issuer(&home.cluster, token))).then_some((user, home))
+    }
+
+    /// Returns whether a token match of a user of the cluster `home` applies here.
+    ///
+    /// Two clusters can give the same name to different issuers, such as their own Kubernetes clusters. The local issuer
+    /// must therefore list the user's home.
+    fn shares_issuer(&self, home: &str, token: &v1::TokenMatch) -> bool {
+        self.issuer(&token.issuer)
+            .is_some_and(|issuer| issuer.carried_from.iter().any(|cluster| cluster == home))
     }
 
     /// Returns whether a carried credential was revoked in this cluster.
@@ -135,16 +147,9 @@ impl AccessView {
     }
 
     /// Returns whether this cluster accepts a credential of the carried user `name`.
-    ///
-    /// Two clusters can give the same name to different issuers, such as their own Kubernetes clusters. A token match
-    /// therefore applies only if the local issuer lists the user's home.
     pub(super) fn accepts_carried(&self, name: &str, credential: &v1::Credential) -> bool {
         let home = split_user_name(name).0.unwrap_or_default();
-        let is_shared = |token: &v1::TokenMatch| {
-            self.issuer(&token.issuer)
-                .is_some_and(|issuer| issuer.carried_from.iter().any(|cluster| cluster == home))
-        };
-        !self.is_blocked(credential) && token_match(credential).is_none_or(is_shared)
+        !self.is_blocked(credential) && token_match(credential).is_none_or(|token| self.shares_issuer(home, token))
     }
 
     fn carried_login(&self, key: &str, is_wanted: impl Fn(&v1::Credential) -> bool) -> Option<Login<'_>> {
