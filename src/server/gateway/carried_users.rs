@@ -7,6 +7,7 @@
 //! - A page deletes only copies that came from the same cluster ID. A rebuilt home therefore deletes nothing.
 //! - The response has the IDs of the latest 1,024 revoked keys. Each cluster that repeats a revocation passes it on. It keeps
 //!   its last administrator's key, and fails `cluster health` until it has another.
+//! - A home omits the token matches of an issuer that it has removed, because the caller's issuer still verifies the tokens.
 //! - A home that stops sharing sends an empty list. A home that rejects the call counts as unreachable, and its copies stay.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -191,6 +192,10 @@ impl Gateway {
         }
         for user in &mut response.users {
             omit_unsupported(user, &request);
+            if request.list() != pb::UserList::Orphaned {
+                user.credentials
+                    .retain(|held| token_match(held).is_none_or(|token| access.issuer(&token.issuer).is_some()));
+            }
         }
         Ok(response)
     }

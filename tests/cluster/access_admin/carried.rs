@@ -243,12 +243,9 @@ async fn token_selects_a_carried_user_once_the_issuer_lists_its_home() {
     link(&eu, &us, RIGHTS).await;
     let (key, provider) = (ApiKey::generate(), Provider::start().await);
     let (eu_admin, us_admin) = (close(&eu, &key).await, close(&us, &key).await);
+    let add_issuer = format!("issuer add sso --url {} --audience mainstem", provider.url);
     for (admin, other) in [(&eu_admin, "us"), (&us_admin, "eu")] {
-        retry(
-            admin,
-            &format!("issuer add sso --url {} --audience mainstem", provider.url),
-        )
-        .await;
+        retry(admin, &add_issuer).await;
         admin.run(&format!("gateway add {other} --share names,users"));
     }
     eu_admin.run("stream create orders");
@@ -262,6 +259,10 @@ async fn token_selects_a_carried_user_once_the_issuer_lists_its_home() {
     us_admin.run("issuer edit sso --carried-from eu");
     assert_eq!(shop.who_am_i().await.unwrap(), "eu/shop");
     assert!(lockouts(&us, &key, "eu", true).await.is_empty());
+    eu_admin.run("issuer rm sso --yes");
+    wait_for_login(&shop, "BAD_CREDENTIAL").await;
+    eu_admin.run(&format!("{add_issuer} --yes"));
+    wait_for_login(&shop, "OK").await;
     eu_admin.run("user edit shop --remove-token sso:sub=pod");
     wait_for_login(&shop, "BAD_CREDENTIAL").await;
 }

@@ -12,7 +12,7 @@ use crate::control::AdminError;
 use crate::machine::meta::{AccessView, LinkScope};
 use crate::model::access::{ANONYMOUS, ROLE_ADMIN, SYSTEM_NAMESPACE, split_user_name};
 use crate::model::limits::USERS_MAX;
-use crate::wire::access::CLUSTER_ACTIONS;
+use crate::wire::access::{CLUSTER_ACTIONS, token_match};
 use crate::wire::internal::meta_command::Op;
 use crate::wire::{internal as pb, v1};
 use crate::{Permission, RequestContext, ServiceError};
@@ -161,7 +161,19 @@ impl AccessHandler {
         let (mut users, _) = self.remote_users(&request.cluster, pb::UserList::Orphaned).await?;
         users.retain(|user| self.control.view().access().user(&user.name).is_none());
         let mut response = v1::RestoreUsersResponse::default();
+        let access = self.control.view().access();
         for user in users {
+            // Without the issuer, this cluster would stop sharing the match, and lock its clients out of the linked cluster.
+            let mut issuers = user
+                .credentials
+                .iter()
+                .filter_map(token_match)
+                .map(|token| &token.issuer);
+            if let Some(issuer) = issuers.find(|issuer| access.issuer(issuer).is_none()) {
+                let why = format!("it needs the issuer {issuer:?}; run `mainstem issuer add`, and repeat this command");
+                response.failures.insert(user.name.clone(), why);
+                continue;
+            }
             self.create_local_user(context, user, &mut response).await?;
         }
         Ok(response)
