@@ -182,7 +182,7 @@ async fn command_line_manages_exports_and_restores_issuers() {
     let exported = ok(&first, "export");
     write("cluster.toml", &exported);
     ok(&first, "apply cluster.toml --dry-run --exit-code");
-    let access = client_of(&first, directory.path()).export_access().await.unwrap();
+    let mut access = client_of(&first, directory.path()).export_access().await.unwrap();
     ok(&first, "issuer rm sso --yes");
     assert_eq!(
         run(&first, directory.path(), "user whoami --token-file service.jwt").0,
@@ -226,8 +226,16 @@ async fn command_line_manages_exports_and_restores_issuers() {
     let api = second[0].api().await;
     api.add_issuer(provider.issuer("unrelated")).await;
     provider.set_down(true);
+    let mut expired = user("expired", &[]);
+    expired.credentials = vec![(&ApiKey::generate()).into(), token_credential("sso:sub=p1")];
+    for credential in &mut expired.credentials {
+        (credential.created_us, credential.expires_us) = (1, Some(2));
+    }
+    access.users.insert(0, expired);
     let restored = client_of(&second, directory.path());
     assert_eq!(restored.restore_access(&access).await.unwrap(), ["user admin"]);
+    // The expired match still keeps the person from the role of its group.
+    assert_ne!(reason(who_am_i(&bearer(&api, &person)).await), "OK");
     assert_eq!(who_am_i(&bearer(&api, &service)).await.unwrap(), "shop");
     let discovered = restored.list_issuers().await.unwrap().remove(0).state.unwrap();
     assert_eq!(discovered.token_endpoint, format!("{}/token", provider.url));

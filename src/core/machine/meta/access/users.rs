@@ -319,7 +319,9 @@ impl AccessRules {
                 created_us: stored.map_or(time_us, |held| held.created_us),
                 ..requested.clone()
             };
-            if !is_valid(&credential, time_us) && stored != Some(&credential) {
+            // An expired match keeps its tokens from selecting a group, so it is restored. A new one has no creation time.
+            let is_restored_match = token_match(requested).is_some() && requested.created_us != 0;
+            if !is_valid(&credential, time_us) && stored != Some(&credential) && !is_restored_match {
                 return Err(bad_user(format!("the expiry time of credential {id} is in the past")));
             }
             match user.credentials.binary_search_by(|held| held.id.cmp(&id)) {

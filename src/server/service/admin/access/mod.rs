@@ -93,11 +93,15 @@ impl AccessHandler {
         Ok(self.control.view().access())
     }
 
-    /// Removes the credentials that this cluster has withdrawn from a user that is being restored.
-    async fn omit_withdrawn_credentials(&self, user: &mut v1::User) -> Result<(), ServiceError> {
+    /// Removes the withdrawn and expired credentials from a user that is being restored.
+    async fn prepare_restore(&self, user: &mut v1::User) -> Result<(), ServiceError> {
         self.control.catch_up().await?;
-        let access = self.control.view().access();
-        user.credentials.retain(|held| !access.has_withdrawn(held));
+        let (access, now_us) = (self.control.view().access(), self.admission.now_us());
+        user.credentials.retain(|held| {
+            // An unchanged user must not be reported as a conflict.
+            let is_stored = access.credential(&held.id).is_some_and(|(_, stored)| stored == held);
+            is_stored || (shared::is_worth_restoring(held, now_us) && !access.has_withdrawn(held))
+        });
         Ok(())
     }
 
@@ -203,7 +207,7 @@ impl AccessHandler {
         {
             self.admission
                 .ensure_accepting_changes(&context.uncounted(), Permission::Admin)?;
-            self.omit_withdrawn_credentials(user).await?;
+            self.prepare_restore(user).await?;
         } else if let Ok(user) = &user {
             self.check_issuers(context, &user.credentials).await?;
         }

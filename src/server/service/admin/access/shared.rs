@@ -45,11 +45,15 @@ fn known_users(access: &AccessView, cluster: &str) -> Vec<v1::User> {
     users
 }
 
+/// Returns whether a credential is unexpired, or a token match. Without an expired match, its tokens would select a group.
+pub(super) fn is_worth_restoring(credential: &v1::Credential, now_us: u64) -> bool {
+    token_match(credential).is_some() || credential.expires_us.is_none_or(|at| at > now_us)
+}
+
 /// Removes the rights that no linked cluster may give: roles, `operate`, `backup`, and access to the system namespace.
 pub(crate) fn restorable(mut user: v1::User, now_us: u64) -> v1::User {
     user.roles.clear();
-    user.credentials
-        .retain(|held| held.expires_us.is_none_or(|at| at > now_us));
+    user.credentials.retain(|held| is_worth_restoring(held, now_us));
     user.grants.retain_mut(|grant| {
         grant
             .actions
@@ -218,7 +222,7 @@ impl AccessHandler {
         mut user: v1::User,
         response: &mut v1::RestoreUsersResponse,
     ) -> Result<(), ServiceError> {
-        self.omit_withdrawn_credentials(&mut user).await?;
+        self.prepare_restore(&mut user).await?;
         let name = user.name.clone();
         let op = Op::CreateUser(restorable(user, self.admission.now_us()));
         let created = self.control.access().commit(context.origin(String::new()), op).await;
