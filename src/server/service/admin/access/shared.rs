@@ -45,6 +45,14 @@ fn known_users(access: &AccessView, cluster: &str) -> Vec<v1::User> {
     users
 }
 
+/// Returns an issuer that a user's token match names, but that is not registered.
+fn missing_issuer<'a>(access: &AccessView, user: &'a v1::User) -> Option<&'a str> {
+    let matches = user.credentials.iter().filter_map(token_match);
+    matches
+        .map(|token| token.issuer.as_str())
+        .find(|name| access.issuer(name).is_none())
+}
+
 /// Returns whether a credential is unexpired, or a token match. Without an expired match, its tokens would select a group.
 pub(super) fn is_worth_restoring(credential: &v1::Credential, now_us: u64) -> bool {
     token_match(credential).is_some() || credential.expires_us.is_none_or(|at| at > now_us)
@@ -168,12 +176,7 @@ impl AccessHandler {
         let access = self.control.view().access();
         for user in users {
             // Without the issuer, this cluster would stop sharing the match, and lock its clients out of the linked cluster.
-            let mut issuers = user
-                .credentials
-                .iter()
-                .filter_map(token_match)
-                .map(|token| &token.issuer);
-            if let Some(issuer) = issuers.find(|issuer| access.issuer(issuer).is_none()) {
+            if let Some(issuer) = missing_issuer(&access, &user) {
                 let why = format!("it needs the issuer {issuer:?}; run `mainstem issuer add`, and repeat this command");
                 response.failures.insert(user.name.clone(), why);
                 continue;
