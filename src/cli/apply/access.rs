@@ -171,7 +171,7 @@ impl<'a> Planner<'a> {
                 };
                 self.add(format!("user {key}"), details, action);
             }
-            self.plan_tokens(key, declared, current, &issuers)?;
+            self.plan_tokens(key, declared, &with_carried, &issuers)?;
             if declared.roles.is_some() {
                 users.remove(key.get_ref());
             }

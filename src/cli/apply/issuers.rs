@@ -196,7 +196,7 @@ impl Planner<'_> {
         &mut self,
         name: &Key,
         declared: &Rights,
-        current: Option<&proto::User>,
+        users: &BTreeMap<String, proto::User>,
         issuers: &BTreeSet<String>,
     ) -> Result<(), Failure> {
         let Some(texts) = &declared.tokens else {
@@ -213,7 +213,7 @@ impl Planner<'_> {
             }
             wanted.push(token);
         }
-        let held = Vec::from_iter(current.into_iter().flat_map(own_tokens));
+        let held = Vec::from_iter(users.get(name.get_ref()).into_iter().flat_map(own_tokens));
         let edit = proto::UpdateUserRequest {
             name: name.to_string(),
             ..Default::default()
@@ -222,7 +222,10 @@ impl Planner<'_> {
         let (mut added, mut removed) = (Vec::new(), Vec::new());
         for token in wanted.iter().filter(|token| held.iter().all(|(_, held)| held != token)) {
             added.push(format!("+ token {token}"));
+            // The ID lets `sort_by_phase` recognise a match that moves from another user.
+            let existing = users.values().flat_map(own_tokens).find(|(_, held)| *held == token);
             add.add_credentials.push(proto::Credential {
+                id: existing.map(|(id, _)| id.clone()).unwrap_or_default(),
                 kind: Some(Kind::Token(token.clone())),
                 ..Default::default()
             });

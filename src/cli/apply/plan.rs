@@ -8,7 +8,7 @@ use mainstem_protocol::wire::jetstream_keys::CONFIG_KEY;
 use super::file::{File, Key, Named, Settings};
 use super::overlaps::Overlaps;
 use super::settings::{Spec, bucket_of};
-use super::step::{Action, Step};
+use super::step::{Action, Step, sort_by_phase};
 use crate::client::proto::{self, ConsumerSpec, Stream, StreamSpec};
 use crate::client::{BucketSettings, Client, Start};
 use crate::consumer::spec::keeps_subjects;
@@ -63,10 +63,7 @@ impl<'a> Planner<'a> {
         };
         planner.plan_streams().await?;
         planner.plan_access().await?;
-        // Removals come last, so that a failure has deleted as little as possible. Edits can free subjects for new streams.
-        planner
-            .steps
-            .sort_by_key(|step| (step.is_removal(), !matches!(step.action, Action::UpdateStream(..))));
+        sort_by_phase(&mut planner.steps);
         Ok(planner.steps)
     }
 

@@ -1,5 +1,6 @@
 //! One change that `mainstem apply` makes.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use super::settings::bucket_of;
@@ -83,6 +84,46 @@ impl Step {
         let is_edit = matches!(self.action, Action::UpdateRole(_) | Action::UpdateUser(_));
         if is_edit { '~' } else { self.action.sign() }
     }
+}
+
+/// The order in which steps run.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    /// An edit can free subjects for a new stream.
+    EditStream,
+    Change,
+    /// A token match belongs to one user, so a match that moves is removed before it is added.
+    ReleaseMatch,
+    TakeMatch,
+    /// Removals come last, so that a failure has deleted as little as possible.
+    Remove,
+}
+
+pub(super) fn sort_by_phase(steps: &mut [Step]) {
+    let (mut added, mut removed) = (BTreeSet::new(), BTreeSet::new());
+    for step in &*steps {
+        if let Action::UpdateUser(edit) = &step.action {
+            added.extend(edit.add_credentials.iter().map(|held| held.id.clone()));
+            removed.extend(edit.remove_credentials.iter().cloned());
+        }
+    }
+    steps.sort_by_key(|step| {
+        if let Action::UpdateUser(edit) = &step.action {
+            if edit.remove_credentials.iter().any(|id| added.contains(id)) {
+                return Phase::ReleaseMatch;
+            }
+            if edit.add_credentials.iter().any(|held| removed.contains(&held.id)) {
+                return Phase::TakeMatch;
+            }
+        }
+        if step.is_removal() {
+            Phase::Remove
+        } else if matches!(step.action, Action::UpdateStream(..)) {
+            Phase::EditStream
+        } else {
+            Phase::Change
+        }
+    });
 }
 
 impl fmt::Display for Step {

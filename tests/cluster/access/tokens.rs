@@ -214,6 +214,12 @@ async fn command_line_manages_exports_and_restores_issuers() {
         ),
         DENIED
     );
+    for (from, to) in [("shop", "heir"), ("heir", "shop")] {
+        let moved = format!("[users.{from}]\ntokens = []\n[users.{to}]\ntokens = ['sso:sub=pod']\n");
+        write("moved.toml", &moved);
+        ok(&first, "apply moved.toml --yes");
+        assert_eq!(who_am_i(&bearer(&admin, &service)).await.unwrap(), to);
+    }
     write(
         "cluster.toml",
         &exported.replace(r#"tokens = ["sso:sub=pod"]"#, "tokens = []"),
