@@ -196,3 +196,25 @@ def test_a_removed_owner_stays_paused_after_a_restore_and_an_immediate_promotion
         eu.run(f"backup restore other --from {tmp_path}/backup --as restored --keep-settings")
         assert "gone owns source payments; PAUSED" in eu.run("stream info restored")
         assert payloads(admin, "restored") == payloads(standby, "copy") == []
+
+
+def test_owners_outlast_a_failback_and_the_retirement_of_their_region(regions, tmp_path):
+    eu, us = regions
+    eu.run("gateway add us --share names,users")
+    us.run("gateway add eu --share names,users")
+    eu.run("stream create payments")
+    with (
+        close(eu, tmp_path) as admin,
+        close(us, tmp_path) as standby,
+        create_user(eu, tmp_path, "bob", "read payments", "manage,read copy"),
+        Client(us.address, key_file=tmp_path / "bob") as bob,
+    ):
+        admin.create_stream("copy")
+        eventually(lambda: "eu/bob" in us.run("user ls") and len(standby.mirrors()) == 2)
+        us.run("region failover --from eu --yes")
+        bob.update_stream("copy", sources=[Source("payments")])
+        eu.run("region failback --from us --yes --wait 1m")
+        admin.publish("payments", "home")
+        eventually(lambda: payloads(admin, "copy") == ["home"])
+        eu.key_file = tmp_path / "bob"
+        assert "bob owns source" in eu.run("stream adopt copy")

@@ -7,7 +7,7 @@ use mainstem_protocol::feature::Feature;
 
 use super::{StreamView, View};
 use crate::AdminError;
-use crate::machine::meta::{AccessView, Resource, Route};
+use crate::machine::meta::{AccessView, LinkScope, Resource, Route};
 use crate::model::access::{ANONYMOUS, split_user_name};
 use crate::model::subject::Filter;
 use crate::model::transform::is_function;
@@ -190,6 +190,24 @@ impl View {
         (owners != pb::Owners::default()).then_some(owners)
     }
 
+    /// Returns whether this cluster has a copy of the stream that a source names in another cluster. A failover turns a local
+    /// source into such a source, so the right to read the copy is enough for its owner.
+    pub fn has_copy_of(&self, namespace: &str, source: &v1::StreamSource) -> bool {
+        let Some(local) = self.stream(namespace, &source.stream) else {
+            return false;
+        };
+        let Some(copy) = local.copy.as_ref().filter(|copy| !copy.detached) else {
+            return false;
+        };
+        // A failback clears `first_origin`.
+        let is_protected = |record: pb::ClusterRecord| {
+            let resource = Resource::Stream(namespace, &source.stream);
+            let remote = record.remotes.iter().find(|remote| remote.name == source.cluster);
+            remote.is_some_and(|remote| LinkScope::new(&record, remote).protects(resource))
+        };
+        !source.cluster.is_empty() && (copy.first_origin == source.cluster || self.cluster().is_some_and(is_protected))
+    }
+
     /// Fails if the owner of a source may no longer read it.
     pub fn check_source_owner(&self, stream: &StreamView, source: &v1::StreamSource) -> Result<(), Paused> {
         let access = self.access();
@@ -205,7 +223,8 @@ impl View {
         if is_local() {
             may_read.ok_or_else(|| Paused::new(stream, user, format!("read {}", source.stream)))
         } else {
-            let may_copy = (is_at_home && may_read) || is_operator(&access, user);
+            let may_copy = is_operator(&access, user)
+                || (may_read && (is_at_home || self.has_copy_of(&stream.spec.namespace, source)));
             may_copy.ok_or_else(|| Paused::new(stream, user, format!("use the link to {}", source.cluster)))
         }
     }

@@ -17,6 +17,15 @@ use crate::{Permission, RequestContext, ServiceError, Subjects};
 /// Number of streams that a list reads from the catalog at a time, once it has encountered a hidden stream.
 const SCAN_STREAMS: usize = 1_000;
 
+/// Returns the permission to read the messages that a source copies.
+fn read_permission<'a>(namespace: &'a str, source: &'a v1::StreamSource) -> Permission<'a> {
+    let subjects = match source.filter.as_str() {
+        "" => Subjects::All,
+        filter => Subjects::One(filter),
+    };
+    Permission::on(Action::Read, namespace, &source.stream, subjects)
+}
+
 /// Returns `true` if the caller may see the stream.
 pub(super) fn is_visible(context: &RequestContext, stream: &StreamView) -> bool {
     context.allows(Permission::visible(&stream.spec.namespace, &stream.spec.name))
@@ -76,11 +85,7 @@ impl StreamHandler {
         for source in spec.sources.iter().filter(|source| !existing.contains(source)) {
             let own = self.broker.view().cluster().unwrap_or_default().cluster_name;
             if source.cluster.is_empty() || source.cluster == own {
-                let subjects = match source.filter.as_str() {
-                    "" => Subjects::All,
-                    filter => Subjects::One(filter),
-                };
-                context.require(Permission::on(Action::Read, &spec.namespace, &source.stream, subjects))?;
+                context.require(read_permission(&spec.namespace, source))?;
             } else {
                 // The other cluster sees only the link, and not this user.
                 context.require(Permission::OPERATE)?;
@@ -159,7 +164,10 @@ impl StreamHandler {
             self.resolver.stream(&wanted.namespace, &wanted.name).await?,
         );
         self.resolver.check_writes(&stream)?;
-        self.require_spec(context, &stream.spec, &[])?;
+        let (namespace, mut readable) = (&stream.spec.namespace, stream.spec.sources.clone());
+        readable
+            .retain(|source| view.has_copy_of(namespace, source) && context.allows(read_permission(namespace, source)));
+        self.require_spec(context, &stream.spec, &readable)?;
         context.require_republish(&stream.spec, None)?;
         let origin = Origin::step_of(context.actor());
         let update = pb::UpdateStream {
