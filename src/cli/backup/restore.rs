@@ -118,12 +118,11 @@ impl RestoreArgs {
         let clusters = ClusterRuns::of(&store, &ids).await?;
         let origin = self.select_cluster(clusters, &client).await?;
         output::status(format_args!("restoring from a backup of cluster {origin}"));
-        let ids = origin.runs;
         let at_us = match self.at {
             Some(at) => Some(at.time_us(&client).await?),
             None => None,
         };
-        let source = Source::select(&store, &ids, at_us).await?;
+        let source = Source::select(&store, &origin.runs, at_us).await?;
         let plans = self.plans(&source, &connect.namespace(globals)?, at_us)?;
         let access = if self.users {
             source.access(&store).await?
@@ -183,7 +182,7 @@ impl RestoreArgs {
         }
         // Quotas are restored after the streams, so that a stream that had outgrown its quota is still restored.
         for backup in &access {
-            match super::users::restore(&client, backup, &origin.cluster_id, self.adopt_users.as_deref()).await {
+            match super::users::restore(&client, backup, &origin, self.adopt_users.as_deref()).await {
                 Ok(conflicts) => {
                     for conflict in &conflicts {
                         output::warning(format_args!("skipped {conflict}: it conflicts with an existing entry"));

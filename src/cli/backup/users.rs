@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use mainstem_backup::ClusterRuns;
+
 use crate::client::proto::{AccessBackup, User};
 use crate::client::{Client, ClientError};
 use crate::output;
@@ -16,11 +18,11 @@ fn credentials(users: &[User]) -> BTreeSet<String> {
 }
 
 /// Returns the entries that were skipped. Each user carried from the cluster `lost` becomes the user `CLUSTER-NAME`.
-/// `origin_id` identifies the cluster that wrote the backup.
+/// `origin` is the cluster that wrote the backup.
 pub(super) async fn restore(
     client: &Client,
     backup: &AccessBackup,
-    origin_id: &str,
+    origin: &ClusterRuns,
     lost: Option<&str>,
 ) -> Result<Vec<String>, ClientError> {
     let (mut backup, before) = (backup.clone(), client.list_users().await?);
@@ -28,15 +30,22 @@ pub(super) async fn restore(
     let mut wanted = credentials(&Vec::from_iter(
         backup.users.iter().filter(|user| is_missing(user)).cloned(),
     ));
+    let own = client.server_info().await?;
+    if own.cluster != origin.cluster {
+        // A schedule names its owner together with the cluster.
+        for user in backup.users.iter_mut().filter(|user| !user.name.contains('/')) {
+            user.former_names.push(format!("{}/{}", origin.cluster, user.name));
+        }
+    }
     // In its own cluster, a user is missing only if it was removed. The cluster remembers only the latest removals.
-    if client.server_info().await?.cluster_id == origin_id {
+    if own.cluster_id == origin.cluster_id {
         for user in backup.users.iter_mut().filter(|user| is_missing(user)) {
             user.credentials.clear();
         }
         let present = client.list_issuers().await?;
         for issuer in backup
             .issuers
-            .extract_if(.., |issuer| present.iter().all(|own| own.name != issuer.name))
+            .extract_if(.., |issuer| present.iter().all(|other| other.name != issuer.name))
         {
             output::status(format!(
                 "issuer {} was removed after the backup, and is not restored",
@@ -48,6 +57,7 @@ pub(super) async fn restore(
         .carried_users
         .extract_if(.., |user| user.name.split('/').next() == lost)
     {
+        user.former_names.push(user.name.clone());
         user.name = user.name.replace('/', "-");
         wanted.extend(credentials(std::slice::from_ref(&user)));
         backup.users.push(user);

@@ -87,6 +87,9 @@ fn omit_unsupported(user: &mut v1::User, request: &pb::ShareUsersRequest) {
     if !Feature::Tokens.is_active(request.cluster_version) {
         user.credentials.retain(|held| token_match(held).is_none());
     }
+    if !Feature::Owners.is_active(request.cluster_version) {
+        user.former_names.clear();
+    }
     // The effective list is not stored. Its caller predicts lockouts, so it needs every grant.
     if !Feature::NarrowGrants.is_active(request.cluster_version) && request.list() != pb::UserList::Effective {
         user.grants.retain_mut(|grant| {

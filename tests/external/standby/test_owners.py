@@ -32,6 +32,16 @@ def health(region):
     return region.run("cluster health", succeeds=None)
 
 
+def assert_ticks(client):
+    """Waits for two more deliveries of the schedule in the stream `jobs`."""
+
+    def deliveries():
+        return sum(one.messages for one in client.subjects("jobs", "jobs.ticks"))
+
+    count = deliveries()
+    eventually(lambda: deliveries() >= count + 2)
+
+
 def test_a_source_pauses_until_an_entitled_user_adopts_it(deployment, tmp_path):
     eu = deployment.add("eu")
     eu.run("stream create payments")
@@ -206,11 +216,13 @@ def test_owners_outlast_a_failback_and_the_retirement_of_their_region(regions, t
     with (
         close(eu, tmp_path) as admin,
         close(us, tmp_path) as standby,
-        create_user(eu, tmp_path, "bob", "read payments", "manage,read copy"),
+        create_user(eu, tmp_path, "bob", "read payments", "manage,read copy", "publish jobs") as at_home,
         Client(us.address, key_file=tmp_path / "bob") as bob,
     ):
         admin.create_stream("copy")
-        eventually(lambda: "eu/bob" in us.run("user ls") and len(standby.mirrors()) == 2)
+        admin.create_stream("jobs", allow_schedules=True)
+        at_home.publish("jobs.schedule", every=1, target="jobs.ticks")
+        eventually(lambda: "eu/bob" in us.run("user ls") and len(standby.mirrors()) == 3)
         us.run("region failover --from eu --yes")
         bob.update_stream("copy", sources=[Source("payments")])
         eu.run("region failback --from us --yes --wait 1m")
@@ -218,3 +230,27 @@ def test_owners_outlast_a_failback_and_the_retirement_of_their_region(regions, t
         eventually(lambda: payloads(admin, "copy") == ["home"])
         eu.key_file = tmp_path / "bob"
         assert "bob owns source" in eu.run("stream adopt copy")
+
+        # The namesake has no rights, so the settings must go to `eu-bob`.
+        us.run("user create bob --no-key")
+        us.run("region failover --from eu --yes")
+        us.run("region adopt --from eu --users --yes")
+        us.run("gateway rm eu --yes")
+        standby.publish("payments", "retired")
+        eventually(lambda: payloads(standby, "copy") == ["home", "retired"])
+        assert "eu-bob owns source" in us.run("stream info copy")
+        assert_ticks(standby)
+        us.run("revoke eu-bob read payments")
+        assert "PAUSED" in us.run("stream info copy")
+
+
+def test_a_schedule_keeps_its_owner_in_a_cluster_with_another_name(deployment, tmp_path):
+    eu = deployment.add("eu")
+    eu.run("stream create jobs --allow-schedules")
+    with close(eu, tmp_path), create_user(eu, tmp_path, "bob", "publish jobs") as bob:
+        bob.publish("jobs.schedule", every=1, target="jobs.ticks")
+    eu.run(f"backup run nightly --users --to {tmp_path}/backup")
+    other = deployment.add("other")
+    with close(other, tmp_path) as admin:
+        other.run(f"backup restore jobs --users --keep-settings --from {tmp_path}/backup")
+        assert_ticks(admin)

@@ -1,6 +1,7 @@
 //! Copies of the users of a linked cluster.
 
 use mainstem::machine::meta::{Resource, Route};
+use mainstem::protocol::feature::Feature;
 use mainstem_core::wire::internal::v1::update_region_policy::Change;
 use mainstem_core::wire::v1::RemoteRight;
 
@@ -155,4 +156,23 @@ fn a_local_key_lasts_as_long_as_its_carried_user() {
     namesake.stored[0].created_us += 1;
     catalog.apply_ok(Op::CarryUsers(namesake));
     assert_eq!(holder(&catalog, "here04"), None);
+}
+
+#[test]
+fn only_a_renamed_user_succeeds_a_carried_one() {
+    let mut catalog = linked_catalog();
+    let adopted = || {
+        Op::CreateUser(v1::User {
+            former_names: strings(&["eu/shop"]),
+            ..user("eu-shop")
+        })
+    };
+    assert_rejected(&mut catalog, adopted(), "UPGRADE_BLOCKED", "cluster version");
+    catalog.upgrade(Feature::Owners.version());
+    catalog.apply_ok(Op::CreateUser(user("shop")));
+    assert_eq!(catalog.machine.access().successor("eu/shop"), None);
+    catalog.apply_ok(adopted());
+    assert_eq!(catalog.machine.access().successor("eu/shop"), Some("eu-shop"));
+    catalog.apply_ok(carry(&catalog, Vec::new()));
+    assert_eq!(catalog.machine.access().successor("eu/shop"), None);
 }

@@ -155,7 +155,7 @@ class UserQuota(_message.Message):
     def __init__(self, sessions: _Optional[int] = ..., publish_bytes_per_second: _Optional[int] = ..., read_bytes_per_second: _Optional[int] = ...) -> None: ...
 
 class User(_message.Message):
-    __slots__ = ("name", "roles", "grants", "credentials", "quota", "disabled", "created_us", "nats_namespace")
+    __slots__ = ("name", "roles", "grants", "credentials", "quota", "disabled", "created_us", "nats_namespace", "former_names")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
     GRANTS_FIELD_NUMBER: _ClassVar[int]
@@ -164,6 +164,7 @@ class User(_message.Message):
     DISABLED_FIELD_NUMBER: _ClassVar[int]
     CREATED_US_FIELD_NUMBER: _ClassVar[int]
     NATS_NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    FORMER_NAMES_FIELD_NUMBER: _ClassVar[int]
     name: str
     roles: _containers.RepeatedScalarFieldContainer[str]
     grants: _containers.RepeatedCompositeFieldContainer[Grant]
@@ -172,7 +173,8 @@ class User(_message.Message):
     disabled: bool
     created_us: int
     nats_namespace: str
-    def __init__(self, name: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., credentials: _Optional[_Iterable[_Union[Credential, _Mapping]]] = ..., quota: _Optional[_Union[UserQuota, _Mapping]] = ..., disabled: bool = ..., created_us: _Optional[int] = ..., nats_namespace: _Optional[str] = ...) -> None: ...
+    former_names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., credentials: _Optional[_Iterable[_Union[Credential, _Mapping]]] = ..., quota: _Optional[_Union[UserQuota, _Mapping]] = ..., disabled: bool = ..., created_us: _Optional[int] = ..., nats_namespace: _Optional[str] = ..., former_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Role(_message.Message):
     __slots__ = ("name", "grants", "built_in")

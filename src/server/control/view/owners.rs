@@ -2,6 +2,9 @@
 //! paused while its owner does not have the rights that were needed to create it.
 //!
 //! A setting without an owner belongs to the cluster, and is never paused. The owner `NAME/` is the linked cluster itself.
+//!
+//! An adoption or a restore renames users, but cannot rewrite the headers of their schedules. The stored names therefore stay,
+//! and each check resolves them.
 
 use mainstem_protocol::feature::Feature;
 
@@ -43,6 +46,11 @@ pub fn destination_filter(destination: &str) -> String {
         .split('.')
         .map(|token| if is_function(token) { "*" } else { token });
     tokens.collect::<Vec<_>>().join(".")
+}
+
+/// Returns the current name of an owner.
+fn current_name<'a>(access: &'a AccessView, owner: &'a str) -> &'a str {
+    access.successor(owner.trim_end_matches('/')).unwrap_or(owner)
 }
 
 /// Returns whether a closed cluster lets `user` perform `action` on the subjects of `filter`. An empty filter means all.
@@ -216,6 +224,7 @@ impl View {
         };
         // After a failover, a user of the former writer needs the same right as it did there.
         let is_at_home = split_user_name(user).0 == Some(source.cluster.as_str());
+        let user = current_name(&access, user);
         let is_local =
             || source.cluster.is_empty() || self.cluster().is_some_and(|own| own.cluster_name == source.cluster);
         let resource = Resource::Stream(&stream.spec.namespace, &source.stream);
@@ -241,6 +250,7 @@ impl View {
         let Some(setting) = republish_of(&stream.spec) else {
             return Ok(());
         };
+        let user = current_name(&access, user);
         let (namespace, name) = (&stream.spec.namespace, &stream.spec.name);
         if !is_granted(
             &access,
@@ -266,23 +276,30 @@ impl View {
         let is_own = |cluster: &str| self.cluster().is_some_and(|own| own.cluster_name == cluster);
         // A mirrored or restored schedule has the name from its header.
         let user = match split_user_name(&owner.user) {
-            (Some(cluster), name) if is_own(cluster) => name.trim_end_matches('/'),
-            _ => &owner.user,
+            (Some(cluster), name) if is_own(cluster) => {
+                let name = name.trim_end_matches('/');
+                match access.user(name) {
+                    Some(_) => name,
+                    None => access.successor(owner.user.trim_end_matches('/')).unwrap_or(name),
+                }
+            }
+            _ => current_name(&access, &owner.user),
         };
         access.mode() != AccessMode::Closed || is_granted(&access, user, Action::Publish, resource, &owner.target)
     }
 
     /// Describes the settings of a stream that have an owner.
     pub fn describe_owners(&self, stream: &StreamView) -> Vec<v1::StreamOwner> {
+        let access = self.access();
         let sources = stream.spec.sources.iter().filter_map(|source| {
             Some(v1::StreamOwner {
-                user: stream.source_owner(source)?.to_owned(),
+                user: current_name(&access, stream.source_owner(source)?).to_owned(),
                 setting: source_setting(source),
                 paused: self.check_source_owner(stream, source).is_err(),
             })
         });
         let republish = stream.republish_owner().map(|user| v1::StreamOwner {
-            user: user.to_owned(),
+            user: current_name(&access, user).to_owned(),
             setting: REPUBLISH_SETTING.to_owned(),
             paused: self.check_republish_owner(stream).is_err(),
         });
@@ -321,10 +338,11 @@ impl View {
         let mut owners = stream.owners.as_deref()?.clone();
         let (access, own) = (self.access(), self.cluster()?.cluster_name);
         let rename = |user: &mut String, is_running: bool| {
-            *user = if is_running && !user.contains('/') && is_operator(&access, user) {
+            let name = current_name(&access, user).to_owned();
+            *user = if is_running && !name.contains('/') && is_operator(&access, &name) {
                 format!("{own}/")
             } else {
-                self.qualified(user)
+                self.qualified(&name)
             };
         };
         for owner in &mut owners.sources {

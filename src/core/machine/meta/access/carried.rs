@@ -139,6 +139,24 @@ impl AccessView {
             .is_some_and(|issuer| issuer.carried_from.iter().any(|cluster| cluster == home))
     }
 
+    /// Returns the local or carried user that `CLUSTER/NAME` has become by an adoption or a restore, unless that user is still
+    /// carried. Both name the new user `NAME` or `CLUSTER-NAME`.
+    pub fn successor(&self, former: &str) -> Option<&str> {
+        let (cluster, name) = former.split_once('/')?;
+        if self.carried(former).is_some() {
+            return None;
+        }
+        for candidate in [name.to_owned(), format!("{cluster}-{name}")] {
+            let links = self.copies.links.keys();
+            let carried = links.filter_map(|link| Some(self.carried(&format!("{link}/{candidate}"))?.0));
+            let mut users = self.user(&candidate).into_iter().chain(carried);
+            if let Some(user) = users.find(|user| user.record.former_names.iter().any(|known| known == former)) {
+                return Some(user.name());
+            }
+        }
+        None
+    }
+
     /// Returns whether a carried credential was revoked in this cluster.
     pub fn is_blocked(&self, credential: &v1::Credential) -> bool {
         let blocked = self.record.blocked_credentials.get(&credential.id);

@@ -145,7 +145,13 @@ pub(super) fn adds_password(op: &Op) -> bool {
 pub fn access_features(op: &Op) -> impl Iterator<Item = Feature> + use<> {
     let tokens = needs_tokens(op).then_some(Feature::Tokens);
     let grants = has_narrow_grant(op).then_some(Feature::NarrowGrants);
-    tokens.into_iter().chain(grants)
+    let owners = has_former_name(op).then_some(Feature::Owners);
+    tokens.into_iter().chain(grants).chain(owners)
+}
+
+fn has_former_name(op: &Op) -> bool {
+    matches!(op, Op::CreateUser(user) if !user.former_names.is_empty())
+        || matches!(op, Op::CarryUsers(carry) if carry.stored.iter().any(|user| !user.former_names.is_empty()))
 }
 
 fn has_narrow_grant(op: &Op) -> bool {

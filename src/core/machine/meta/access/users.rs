@@ -73,6 +73,7 @@ impl AccessRules {
             quota: stored_quota(requested.quota),
             disabled: requested.disabled,
             nats_namespace: requested.nats_namespace.clone(),
+            former_names: requested.former_names.clone(),
             created_us: time_us,
             ..v1::User::default()
         };

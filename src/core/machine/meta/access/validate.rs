@@ -23,6 +23,7 @@ type Checked = Result<(), MetaRejection>;
 const REQUEST_GRANTS_BYTES_MAX: usize = 2 * GRANTS_BYTES_MAX;
 /// Maximum number of users that one `CarryUsers` command stores or deletes.
 pub const CARRY_USERS_MAX: usize = 100;
+const FORMER_NAMES_MAX: usize = 16;
 const SHA256_BYTES: usize = 32;
 /// Maximum length of the ID of a credential that is being removed.
 const CREDENTIAL_ID_BYTES_MAX: usize = 32;
@@ -183,7 +184,17 @@ fn nats_namespace(name: &str) -> Checked {
         .map_err(|error| bad_user(error.to_string()))
 }
 
+fn former_names(names: &[String]) -> Checked {
+    if names.len() > FORMER_NAMES_MAX {
+        return Err(bad_user(format!(
+            "a user can have at most {FORMER_NAMES_MAX} former names"
+        )));
+    }
+    names.iter().try_for_each(|name| user_name(name))
+}
+
 pub(super) fn new_user(user: &v1::User) -> Checked {
+    former_names(&user.former_names)?;
     nats_namespace(&user.nats_namespace)?;
     additions(&user.name, &user.roles, &user.grants, &user.credentials)?;
     home_credentials(&user.name, &user.credentials)
@@ -192,6 +203,7 @@ pub(super) fn new_user(user: &v1::User) -> Checked {
 /// Checks a user that a linked cluster has sent, under its name in this cluster.
 pub fn check_carried_user(user: &v1::User) -> Result<(), MetaRejection> {
     user_name(&user.name)?;
+    former_names(&user.former_names)?;
     nats_namespace(&user.nats_namespace)?;
     additions(split_user_name(&user.name).1, &[], &[], &user.credentials)?;
     if !user.roles.is_empty() || user.credentials.iter().any(|held| held.id != credential_id(held)) {

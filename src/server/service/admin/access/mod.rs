@@ -8,6 +8,8 @@ pub(super) mod shared;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
+
 use self::page::Page;
 use super::streams::check_request_id;
 use crate::access::Denials;
@@ -93,9 +95,15 @@ impl AccessHandler {
         Ok(self.control.view().access())
     }
 
-    /// Removes the withdrawn and expired credentials from a user that is being restored.
+    /// Removes the withdrawn and expired credentials from a user that is being restored, and the former names if the cluster
+    /// cannot store them.
     async fn prepare_restore(&self, user: &mut v1::User) -> Result<(), ServiceError> {
         self.control.catch_up().await?;
+        if !Feature::Owners.is_active(self.control.view().feature_level()) {
+            user.former_names.clear();
+        }
+        user.former_names.sort_unstable();
+        user.former_names.dedup();
         let (access, now_us) = (self.control.view().access(), self.admission.now_us());
         user.credentials.retain(|held| {
             // An unchanged user must not be reported as a conflict.

@@ -211,6 +211,7 @@ impl AccessHandler {
             if access.user(&user.name).is_some() {
                 user.name = name.replace('/', "-");
             }
+            user.former_names.push(name);
             if !user.credentials.is_empty() {
                 self.create_local_user(context, user, &mut response).await?;
             }
