@@ -204,16 +204,17 @@ impl View {
         let Some(local) = self.stream(namespace, &source.stream) else {
             return false;
         };
-        let Some(copy) = local.copy.as_ref().filter(|copy| !copy.detached) else {
+        let copy = local.copy.as_ref();
+        if source.cluster.is_empty() || copy.is_some_and(|copy| copy.detached) {
             return false;
-        };
-        // A failback clears `first_origin`.
+        }
+        // In the stream's home cluster, only the policy shows where its copies are.
         let is_protected = |record: pb::ClusterRecord| {
             let resource = Resource::Stream(namespace, &source.stream);
             let remote = record.remotes.iter().find(|remote| remote.name == source.cluster);
             remote.is_some_and(|remote| LinkScope::new(&record, remote).protects(resource))
         };
-        !source.cluster.is_empty() && (copy.first_origin == source.cluster || self.cluster().is_some_and(is_protected))
+        copy.is_some_and(|copy| copy.first_origin == source.cluster) || self.cluster().is_some_and(is_protected)
     }
 
     /// Fails if the owner of a source may no longer read it.
