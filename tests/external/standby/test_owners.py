@@ -245,12 +245,11 @@ def test_owners_outlast_a_failback_and_the_retirement_of_their_region(regions, t
 
 
 def test_a_schedule_keeps_its_owner_in_a_cluster_with_another_name(deployment, tmp_path):
-    eu = deployment.add("eu")
+    eu, other = deployment.add("eu"), deployment.add("other")
     eu.run("stream create jobs --allow-schedules")
     with close(eu, tmp_path), create_user(eu, tmp_path, "bob", "publish jobs") as bob:
         bob.publish("jobs.schedule", every=1, target="jobs.ticks")
     eu.run(f"backup run nightly --users --to {tmp_path}/backup")
-    other = deployment.add("other")
     with close(other, tmp_path) as admin:
         other.run(f"backup restore jobs --users --keep-settings --from {tmp_path}/backup")
         assert_ticks(admin)
