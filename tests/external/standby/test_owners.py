@@ -32,11 +32,11 @@ def health(region):
     return region.run("cluster health", succeeds=None)
 
 
-def assert_ticks(client):
-    """Waits for two more deliveries of the schedule in the stream `jobs`."""
+def assert_ticks(client, stream="jobs"):
+    """Waits for two more deliveries of a schedule."""
 
     def deliveries():
-        return sum(one.messages for one in client.subjects("jobs", "jobs.ticks"))
+        return sum(one.messages for one in client.subjects(stream, "jobs.ticks"))
 
     count = deliveries()
     eventually(lambda: deliveries() >= count + 2)
@@ -234,12 +234,15 @@ def test_owners_outlast_a_failback_and_the_retirement_of_their_region(regions, t
         # The namesake has no rights, so the settings must go to `eu-bob`.
         us.run("user create bob --no-key")
         us.run("region failover --from eu --yes")
+        us.run(f"backup run nightly --to {tmp_path}/backup")
+        us.run(f"backup restore jobs --from {tmp_path}/backup --as restored --keep-settings")
         us.run("region adopt --from eu --users --yes")
         us.run("gateway rm eu --yes")
         standby.publish("payments", "retired")
         eventually(lambda: payloads(standby, "copy") == ["home", "retired"])
         assert "eu-bob owns source" in us.run("stream info copy")
         assert_ticks(standby)
+        assert_ticks(standby, "restored")
         us.run("revoke eu-bob read payments")
         assert "PAUSED" in us.run("stream info copy")
 

@@ -13,7 +13,6 @@ use crate::broker::mirror::stored_count;
 use crate::broker::publish::instructions::for_stored_batch;
 use crate::control::view::StreamView;
 use crate::machine::shard::{is_valid_id_page, select_ids};
-use crate::model::access::split_user_name;
 use crate::model::batch::{BatchError, BatchView};
 use crate::model::limits::ENTRY_BYTES_MAX;
 use crate::model::{OF_SCHEDULE, StreamId};
@@ -112,21 +111,6 @@ fn decode_piece(stream: &StreamView, shard: u32, data: &Bytes) -> Result<Content
 /// Returns whether `numbers` are strictly ascending and below `end`.
 fn is_ascending_below(numbers: &[u32], end: u64) -> bool {
     numbers.is_sorted_by(|a, b| a < b) && numbers.last().is_none_or(|last| u64::from(*last) < end)
-}
-
-/// Gives each schedule to the local user of its owner's name, because the cluster can have another name than the original.
-fn localize_owners(instructions: &mut pb::Instructions) {
-    for owner in instructions
-        .schedules
-        .iter_mut()
-        .filter_map(|schedule| schedule.owner.as_mut())
-    {
-        if let (Some(_), name) = split_user_name(&owner.user)
-            && !name.ends_with('/')
-        {
-            owner.user = name.to_owned();
-        }
-    }
 }
 
 /// Validates a batch, and returns its decompressed size.
@@ -275,7 +259,6 @@ impl<'a> Planner<'a> {
             // The timers are indexed even if the stream disables them, so that they work once they are enabled.
             let timers = (messages.has_ttls, messages.has_schedules);
             batch.instructions = for_stored_batch(self.stream, &batch.batch, timers);
-            batch.instructions.iter_mut().for_each(localize_owners);
             bytes += body_bytes;
             batches.push(batch);
         }
