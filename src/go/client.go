@@ -39,7 +39,6 @@ type Config struct {
 	InsecureKey bool
 	// RetryFor limits the retries of a single call. Zero means 30 seconds.
 	// Work, Tail and Watch retry without a limit once the client has reached its cluster.
-	// They leave a frozen node after about 15 seconds.
 	RetryFor time.Duration
 	// Logf receives the failures that the client retries, and those of jobs. Nil means [log.Printf].
 	Logf func(format string, args ...any)

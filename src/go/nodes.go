@@ -29,6 +29,7 @@ type node struct {
 	address      string
 	conn         *grpc.ClientConn
 	isConfigured bool
+	lastProbe    lastProbe
 	// The remaining fields are guarded by nodes.mutex.
 	hasAccepted  bool
 	discoveredAt time.Time
@@ -71,23 +72,27 @@ func (n *nodes) dial(address string) (*node, error) {
 	if known := n.all[address]; known != nil {
 		return known, nil
 	}
+	conn, err := n.connect(address)
+	if err != nil {
+		return nil, err
+	}
+	n.all[address] = &node{address: address, conn: conn}
+	return n.all[address], nil
+}
+
+func (n *nodes) connect(address string) (*grpc.ClientConn, error) {
 	security := grpc.WithInsecure()
 	if n.config.TLS != nil {
 		security = grpc.WithTransportCredentials(credentials.NewTLS(n.config.TLS))
 	}
 	reconnects := backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 2, Jitter: 0.2, MaxDelay: 2 * time.Second}
-	conn, err := grpc.Dial(address, security,
+	return grpc.Dial(address, security,
 		grpc.WithUserAgent("mainstem-go"),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnects, MinConnectTimeout: connectTimeout}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 		// Fixed windows turn off the pings with which gRPC estimates the bandwidth.
 		grpc.WithInitialWindowSize(4<<20), grpc.WithInitialConnWindowSize(16<<20),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(messageBytesMax)))
-	if err != nil {
-		return nil, err
-	}
-	n.all[address] = &node{address: address, conn: conn}
-	return n.all[address], nil
 }
 
 func (n *nodes) close() {
@@ -230,18 +235,42 @@ func (t *target) withMetadata(ctx context.Context) context.Context {
 }
 
 func (t *target) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+	explain := func(err error) error { return err }
+	// A short call times out before a probe would.
+	if deadline, ok := ctx.Deadline(); !ok || time.Until(deadline) > firstTimeout {
+		var watchdog *watchdog
+		ctx, watchdog = t.watch(ctx)
+		defer watchdog.cancel()
+		explain = watchdog.explain
+	}
 	var reached peer.Peer
 	err := t.node.conn.Invoke(t.withMetadata(ctx), method, request, response, append(options, grpc.Peer(&reached))...)
 	if err == nil {
 		return nil
 	}
-	failure := errorOf(err)
+	failure := errorOf(explain(err))
 	failure.mayHaveHappened = failure.mayHaveHappened && reached.Addr != nil
 	return failure
 }
 
 func (t *target) NewStream(
 	ctx context.Context, stream *grpc.StreamDesc, method string, options ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	ctx, watchdog := t.watch(ctx)
+	session, err := t.open(ctx, stream, method, options)
+	if err != nil {
+		watchdog.cancel()
+		return nil, watchdog.explain(err)
+	}
+	go func() {
+		<-session.Context().Done()
+		watchdog.cancel()
+	}()
+	return watchedStream{session, watchdog}, nil
+}
+
+func (t *target) open(
+	ctx context.Context, stream *grpc.StreamDesc, method string, options []grpc.CallOption,
 ) (grpc.ClientStream, error) {
 	if t.nodes.bearer.path == "" {
 		return t.node.conn.NewStream(t.withMetadata(ctx), stream, method, options...)

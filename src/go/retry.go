@@ -115,13 +115,13 @@ func (c *Client) retry(ctx context.Context, call call, try func(context.Context,
 
 // attempt tries one node. If its cluster has only a mirror of the stream, the node is asked to forward the call.
 func (c *Client) attempt(ctx context.Context, call call, at attempt, try func(context.Context, attempt) error) error {
-	if failure := c.nodes.discover(ctx, at.node); failure != nil {
-		return failure
-	}
 	if !call.isSession {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, call.timeout+call.wait)
 		defer cancel()
+	}
+	if failure := c.nodes.discover(ctx, at.node); failure != nil {
+		return failure
 	}
 	for {
 		err := try(ctx, at)

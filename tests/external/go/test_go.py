@@ -125,6 +125,8 @@ def test_client_finds_the_other_nodes_when_the_leader_fails(cluster, go_worker, 
             freeze(leader.process)
         load.advance()
         load.finish()
+    # Without the client's probes, the worker would wait 15 s for gRPC's keepalive.
+    assert fault == "kill" or "is not responding" in (tmp_path / "worker.log").read_text()
 
 
 @pytest.mark.parametrize("shares_names", [False, True])
