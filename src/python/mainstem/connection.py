@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import replace
 from enum import Enum, auto
+from functools import partial
 from typing import Any
 
 import grpc
@@ -38,6 +39,8 @@ _DISCOVERY_INTERVAL = 60.0
 _PROBE_TIMEOUT = 2.0
 # A liveness probe waits this long on the existing connection, and then as long for a new connection.
 _SILENCE_TIMEOUT = 1.5
+# An urgent call waits this long for its response, and then as long for a probe, before it leaves its server.
+_URGENT_TIMEOUT = 1.0
 # How long a probe may wait behind other data, if the server accepts new connections.
 _CONGESTED_TIMEOUT = 8.0
 # How long the result of a liveness probe is reused.
@@ -341,17 +344,16 @@ class Connection(Live):
             address.probe, address.probed_at = asyncio.create_task(self._is_silent(address)), now
         return address.probe
 
-    async def _is_silent(self, address: Address) -> bool:
+    async def _times_out(self, address: Address, timeout: float) -> bool:
         """A denial or a broken connection is not silence. The affected calls report those themselves."""
+        try:
+            await self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), timeout, here=True)
+        except MainstemError as error:
+            return error.reason == "TIMED_OUT"
+        return False
 
-        async def times_out() -> bool:
-            try:
-                await self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), _CONGESTED_TIMEOUT, here=True)
-            except MainstemError as error:
-                return error.reason == "TIMED_OUT"
-            return False
-
-        probe = asyncio.create_task(times_out())
+    async def _is_silent(self, address: Address) -> bool:
+        probe = asyncio.create_task(self._times_out(address, _CONGESTED_TIMEOUT))
         try:
             if not (await asyncio.wait({probe}, timeout=_SILENCE_TIMEOUT))[0]:
                 link = Link(address.name, self.config, 0)
@@ -430,15 +432,20 @@ class Connection(Live):
     def _closed_or(self, error: MainstemError) -> MainstemError:
         return closed("client", Retry.MAY_HAVE_HAPPENED) if self._closed else error
 
-    async def _unary_with_probe(self, address: Address, method: rpc.Unary[Q, A], request: Q, timeout: float) -> A:
+    async def _unary_with_probe(
+        self, address: Address, method: rpc.Unary[Q, A], request: Q, timeout: float, *, is_urgent: bool
+    ) -> A:
         """Makes one attempt, aborting it early if the server fails a probe so that another server can be tried."""
         deadline = time.monotonic() + timeout
         # Connect first, because a request that was not sent can always go to another server.
         await self._ready(address)
         call = asyncio.ensure_future(self._unary(address, method, request, deadline - time.monotonic()))
         try:
-            while not (await asyncio.wait({call}, timeout=PROBE_DELAY))[0]:
-                probe = self.check_liveness(address)
+            while not (await asyncio.wait({call}, timeout=_URGENT_TIMEOUT if is_urgent else PROBE_DELAY))[0]:
+                if is_urgent:
+                    probe = keep(asyncio.create_task(self._times_out(address, _URGENT_TIMEOUT)))
+                else:
+                    probe = self.check_liveness(address)
                 either: set[asyncio.Future[Any]] = {call, probe}
                 await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
                 if not call.done() and not probe.cancelled() and probe.result():
@@ -457,6 +464,7 @@ class Connection(Live):
         wait: float = 0.0,
         again: Callable[[float], None] | None = None,
         earlier: tuple[float, float] | None = None,
+        is_urgent: bool = False,
     ) -> A:
         """Makes a call, retrying when that is safe. Every address is tried at least once.
 
@@ -464,6 +472,7 @@ class Connection(Live):
           the timeout nor `retry_for`.
         - `again`: called with the seconds since the first attempt, before retrying an unknown outcome.
         - `earlier`: the monotonic and wall-clock time of an earlier request that may have had the same effect.
+        - `is_urgent`: leaves a silent server sooner, at the risk of leaving one that is only busy.
         """
         started, wall = earlier or (time.monotonic(), time.time())
         backoff, tried, may_have = Backoff(), 0, earlier is not None
@@ -483,7 +492,8 @@ class Connection(Live):
             tried += 1
             is_last = tried >= len(self.servers)
             # The only server gets the full timeout, because it may be briefly paused.
-            attempt = self._unary if len(self.servers) == 1 else self._unary_with_probe
+            probed = partial(self._unary_with_probe, is_urgent=is_urgent and not is_last)
+            attempt = self._unary if len(self.servers) == 1 else probed
             attempted_at = time.monotonic()
             try:
                 try:
@@ -494,7 +504,9 @@ class Connection(Live):
                     if not linked:
                         raise
                     wait = max(wait_until - time.monotonic(), 0.0)
-                    there = linked.call(method, request, repeat=repeat, stream=stream, wait=wait, again=repeated)
+                    there = linked.call(
+                        method, request, repeat=repeat, stream=stream, wait=wait, again=repeated, is_urgent=is_urgent
+                    )
                     answer = await _await_redirected(there)
             except MainstemError as error:
                 self.move_on(address, error)

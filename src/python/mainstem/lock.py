@@ -150,7 +150,8 @@ class Lock(Live):
         lock = {"namespace": namespace, "bucket": self._bucket.name, "key": self.name, "lock_id": self._id}
         try:
             if not release:
-                self._lease = (await call(rpc.RENEW_LOCK, wire.RenewLockRequest(**lock), stream=stream)).lease_us / 1e6
+                renewed = await call(rpc.RENEW_LOCK, wire.RenewLockRequest(**lock), stream=stream, is_urgent=True)
+                self._lease = renewed.lease_us / 1e6
                 return True
             retries: list[float] = []
             request = wire.ReleaseLockRequest(**lock)

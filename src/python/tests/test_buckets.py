@@ -167,6 +167,22 @@ def test_a_lock_is_renewed_until_it_is_lost(client: Client, stream: str) -> None
         assert lock.wait_lost(20) and not lock.is_held
 
 
+def test_a_renewal_leaves_a_silent_server_in_time(server: Server, client: Client, stream: str) -> None:
+    """With this lease, the lock would be lost before an ordinary call leaves the server."""
+    bucket = client.create_bucket(stream)
+    with (
+        Proxy(server.address) as proxy,
+        Client([proxy.address, server.address], learn=False) as holder,
+        bucket.watch() as watch,
+        holder.bucket(stream).lock("l", lease=9) as lock,
+    ):
+        proxy.drops_responses = True
+        # The entries are the acquisition, the renewal whose response is dropped, and its retry.
+        for _ in range(3):
+            assert watch.next(timeout=20)
+        assert lock.is_held
+
+
 def test_a_lease_is_capped_at_the_maximum_age(client: Client, stream: str) -> None:
     bucket = client.create_bucket(stream, max_age=10)
     with bucket.watch() as watch, bucket.lock("l", lease=3_600):
