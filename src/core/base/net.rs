@@ -1,5 +1,7 @@
 //! A TCP listener with a connection limit and an optional idle timeout.
 
+mod pause;
+
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -12,6 +14,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep};
+
+use self::pause::{PauseGuard, PauseWatch};
+use super::clock::Clock;
 
 /// Minimum interval between log messages about rejected connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -31,6 +36,7 @@ pub struct BoundedListener {
     slots: Arc<Semaphore>,
     overflow: Option<(Arc<Semaphore>, Duration)>,
     idle_timeout: Option<Duration>,
+    pause_watch: Option<PauseWatch>,
     open_gauge: metrics::Gauge,
     rejected_counter: metrics::Counter,
 }
@@ -48,6 +54,7 @@ impl BoundedListener {
             slots,
             overflow: None,
             idle_timeout: None,
+            pause_watch: None,
             open_gauge: metrics::Gauge::noop(),
             rejected_counter: metrics::Counter::noop(),
         })
@@ -56,6 +63,13 @@ impl BoundedListener {
     /// Closes connections that have had no traffic in either direction for this long.
     pub fn idle_timeout(mut self, idle_timeout: Duration) -> Self {
         self.idle_timeout = Some(idle_timeout);
+        self
+    }
+
+    /// After a [process pause](Clock::paused_since), fails the reads of all earlier connections, and discards the
+    /// connections that wait to be accepted.
+    pub fn closing_after_pause(mut self, clock: &Clock) -> Self {
+        self.pause_watch = Some(PauseWatch::new(clock.clone()));
         self
     }
 
@@ -100,7 +114,11 @@ impl BoundedListener {
     /// file descriptors may be temporary. This method is cancel safe.
     pub async fn accept(&self) -> (Connection, SocketAddr) {
         loop {
-            match self.listener.accept().await {
+            let accepted = match &self.pause_watch {
+                Some(watch) => watch.accept(&self.listener).await,
+                None => self.listener.accept().await,
+            };
+            match accepted {
                 Ok((stream, peer)) => {
                     let (permit, overflow_for) = match Arc::clone(&self.slots).try_acquire_owned() {
                         Ok(permit) => (permit, None),
@@ -133,6 +151,7 @@ impl BoundedListener {
                         Connection {
                             stream,
                             idle,
+                            pause_guard: self.pause_watch.as_ref().map(PauseWatch::guard),
                             exceeded_limit: overflow_for.map(|_| self.connections_max),
                             _slot: held,
                         },
@@ -175,6 +194,7 @@ fn is_per_connection_error(error: &io::Error) -> bool {
 pub struct Connection {
     stream: TcpStream,
     idle: Option<IdleTimer>,
+    pause_guard: Option<PauseGuard>,
     exceeded_limit: Option<usize>,
     _slot: SlotGuard,
 }
@@ -214,6 +234,13 @@ impl Connection {
         self.exceeded_limit
     }
 
+    /// Completes when the listener [closes](BoundedListener::closing_after_pause) this connection after a pause. The
+    /// caller must then drop the input that it has buffered.
+    pub fn paused(&self) -> impl Future<Output = ()> + Send + use<> {
+        let token = self.pause_guard.as_ref().map(PauseGuard::token);
+        token.unwrap_or_default().cancelled_owned()
+    }
+
     /// Reads the first bytes without consuming them. Returns 0 if the peer has closed the connection.
     pub async fn peek(&self, buf: &mut [u8]) -> io::Result<usize> {
         self.stream.peek(buf).await
@@ -240,7 +267,15 @@ impl Connection {
 
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
+        // Check after the read, because the pause can start at any time before it.
+        if let Some(guard) = &mut self.pause_guard
+            && guard.is_stale(cx, polled.is_ready())
+        {
+            buf.set_filled(before);
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
         self.watch(cx, polled)
     }
 }
@@ -325,6 +360,40 @@ mod tests {
         assert_eq!(second.read(&mut [0; 1]).await.unwrap(), 1);
         let error = second.read(&mut [0; 1]).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn connections_from_before_a_pause_are_closed() {
+        let time = crate::base::ManualClock::new(1);
+        let listener = BoundedListener::bind(any(), 8).await.unwrap();
+        let listener = listener.closing_after_pause(&time.clock());
+        let address = listener.local_addr().unwrap();
+        let mut writer = TcpStream::connect(address).await.unwrap();
+        let (mut busy, _) = listener.accept().await;
+        let _silent = TcpStream::connect(address).await.unwrap();
+        let (mut idle, _) = listener.accept().await;
+
+        writer.write_all(b"stale").await.unwrap();
+        let mut queued = TcpStream::connect(address).await.unwrap();
+        time.advance(Duration::from_secs(11));
+        // This read precedes the listener's next check.
+        assert!(busy.read_u8().await.is_err());
+
+        let paused = idle.paused();
+        let reconnect = async {
+            assert!(idle.read_u8().await.is_err());
+            paused.await;
+            assert!(queued.read_u8().await.is_err());
+            let mut client = TcpStream::connect(address).await.unwrap();
+            client.write_u8(7).await.unwrap();
+            client
+        };
+        let accept = async {
+            let (mut fresh, _) = listener.accept().await;
+            fresh.read_u8().await.unwrap()
+        };
+        let (_client, byte) = tokio::join!(biased; reconnect, accept);
+        assert_eq!(byte, 7);
     }
 
     #[tokio::test]

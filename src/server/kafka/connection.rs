@@ -50,6 +50,7 @@ pub async fn serve(kafka: Arc<Kafka>, socket: Connection, peer: SocketAddr) {
 }
 
 async fn run(kafka: &Arc<Kafka>, socket: Connection, peer: SocketAddr) -> Result<()> {
+    let paused = socket.paused();
     let (mut socket, principal) = match &kafka.options.tls {
         Some(upgrade) => timeout(TLS_TIMEOUT, upgrade(socket, peer))
             .await?
@@ -86,6 +87,7 @@ async fn run(kafka: &Arc<Kafka>, socket: Connection, peer: SocketAddr) -> Result
     tokio::select! {
         biased;
         error = context.revoked() => Err(error.into()),
+        () = paused => Ok(()),
         () = poll_fn(|cx| listed.poll_closed(cx)) => Ok(()),
         result = futures_util::future::try_join(read, write) => result?.0,
     }

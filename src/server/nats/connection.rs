@@ -32,7 +32,7 @@ const READ_BYTES_MIN: usize = 1 << 10;
 const READ_BYTES_MAX: usize = 128 << 10;
 
 pub(super) async fn serve(nats: Arc<Nats>, socket: Connection, framing: Framing, peer: SocketAddr, id: u64) {
-    let urls = nats.connect_urls(framing);
+    let (urls, paused) = (nats.connect_urls(framing), socket.paused());
     let Some(Established {
         mut socket,
         input,
@@ -66,6 +66,7 @@ pub(super) async fn serve(nats: Arc<Nats>, socket: Connection, framing: Framing,
     let read = async {
         tokio::select! {
             biased;
+            () = paused => {}
             () = reader.run(input_half, input) => {}
             () = watch(&nats, &client, &forwarder, urls) => {}
             // As in nats-server, no error is sent, so that the client reconnects.

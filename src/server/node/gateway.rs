@@ -18,6 +18,7 @@ use super::config::{ClientAuth, Config, GatewaySection, TlsSection};
 use super::listener::{BindError, tune};
 use super::request_layer::RequestLayer;
 use super::tls::{AdvertisedAddresses, Callers, Certificates, TlsError, Watched, dial_cluster, watch};
+use crate::base::clock::Clock;
 use crate::base::net::BoundedListener;
 use crate::base::{Alarms, Backoff, Tasks, error_chain, metric_names as names};
 use crate::control::Control;
@@ -46,7 +47,7 @@ const LINK_RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 pub type GatewayListener = Arc<Mutex<Option<BoundedListener>>>;
 
 /// Binds the gateway listener, if one is configured.
-pub async fn bind(config: &Config) -> Result<Option<(GatewayListener, SocketAddr)>, BindError> {
+pub async fn bind(config: &Config, clock: &Clock) -> Result<Option<(GatewayListener, SocketAddr)>, BindError> {
     let Some(address) = config.gateway.listen else {
         return Ok(None);
     };
@@ -54,6 +55,7 @@ pub async fn bind(config: &Config) -> Result<Option<(GatewayListener, SocketAddr
     let limit = CONNECTIONS_MAX.min(super::file_limit::connections_cap(config));
     let listener = BoundedListener::bind(address, limit).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
+    let listener = listener.closing_after_pause(clock);
     Ok(Some((Arc::new(Mutex::new(Some(listener))), address)))
 }
 

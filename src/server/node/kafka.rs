@@ -9,6 +9,7 @@ use super::config::Config;
 use super::engine::Context;
 use super::listener::BindError;
 use super::tls::Callers;
+use crate::base::clock::Clock;
 use crate::base::metric_names::{KAFKA_OPEN_CONNECTIONS, KAFKA_REJECTED_CONNECTIONS_TOTAL};
 use crate::base::net::BoundedListener;
 use crate::base::tasks::Tasks;
@@ -23,12 +24,13 @@ pub struct KafkaListener {
 }
 
 impl KafkaListener {
-    pub(super) async fn bind(config: &Config) -> Result<Arc<Self>, BindError> {
+    pub(super) async fn bind(config: &Config, clock: &Clock) -> Result<Arc<Self>, BindError> {
         let Some(address) = config.kafka.listen else {
             return Ok(Arc::default());
         };
         let listener = BoundedListener::bind(address, config.kafka.connections_max as usize).await;
         let listener = listener.map_err(BindError::of("Kafka clients", "--kafka-listen", address))?;
+        let listener = listener.closing_after_pause(clock);
         Ok(Arc::new(Self {
             address: listener.local_addr().ok(),
             listener: Mutex::new(Some(listener.bounded_by("kafka.connections_max"))),

@@ -32,7 +32,7 @@ use super::request_layer::RequestLayer;
 use super::tls::{Acceptor, Callers, Certificates};
 use crate::base::metric_names as names;
 use crate::base::net::BoundedListener;
-use crate::base::{Tasks, error_chain};
+use crate::base::{Clock, Tasks, error_chain};
 use crate::control::membership::WaitReason;
 use crate::frontend::grpc::LinkedClusters;
 use crate::frontend::http::Monitor;
@@ -74,6 +74,7 @@ impl ClientListener {
     /// Binds the listener.
     pub async fn bind(
         config: &Config,
+        clock: &Clock,
         certificates: Option<&Arc<Certificates>>,
         descriptor_set: Option<DescriptorSet>,
     ) -> Result<Self, BindError> {
@@ -83,6 +84,7 @@ impl ClientListener {
         let listener = BoundedListener::bind(address, connections_max)
             .await
             .map_err(BindError::of("client", "--listen", address))?
+            .closing_after_pause(clock)
             .bounded_by("limits.connections_max")
             .overflow(OVERFLOW_CONNECTIONS, OVERFLOW_TIMEOUT)
             .metrics(

@@ -13,6 +13,7 @@ use super::engine::Context;
 use super::listener::{BindError, own_hosts};
 use super::tls::{self, Acceptor, Callers};
 use crate::base::Principal;
+use crate::base::clock::Clock;
 use crate::base::net::BoundedListener;
 use crate::base::tasks::Tasks;
 use crate::bus::Bus;
@@ -36,13 +37,14 @@ pub struct NatsListeners {
 }
 
 impl NatsListeners {
-    pub(super) async fn bind(config: &Config, monitor: Monitor) -> Result<Arc<Self>, BindError> {
+    pub(super) async fn bind(config: &Config, clock: &Clock, monitor: Monitor) -> Result<Arc<Self>, BindError> {
         let mut listeners: [Option<BoundedListener>; 3] = Default::default();
         if let Some(address) = config.nats.listen {
             let listener = BoundedListener::bind(address, config.nats.connections_max as usize).await;
             let listener = listener.map_err(BindError::of("NATS clients", "--nats-listen", address))?;
             listeners[0] = Some(
                 listener
+                    .closing_after_pause(clock)
                     .bounded_by("nats.connections_max")
                     .overflow(OVERFLOW_CONNECTIONS, OVERFLOW_TIMEOUT),
             );
@@ -58,7 +60,7 @@ impl NatsListeners {
             let listener = BoundedListener::bind(address, 0).await;
             let listener =
                 listener.map_err(BindError::of("NATS over WebSocket", "--nats-websocket-listen", address))?;
-            listeners[2] = Some(listener.sharing_limit(clients));
+            listeners[2] = Some(listener.sharing_limit(clients).closing_after_pause(clock));
         }
         let [address, monitor_address, websocket_address] = listeners
             .each_ref()

@@ -161,7 +161,7 @@ impl Node {
         let certificates = Certificates::load(&config.tls)?;
         let descriptor_set = config.console.descriptor_set.as_deref().map(DescriptorSet::read);
         let descriptor_set = descriptor_set.transpose().map_err(PrepareError::DescriptorSet)?;
-        let client = ClientListener::bind(&config, certificates.as_ref(), descriptor_set).await?;
+        let client = ClientListener::bind(&config, &clock, certificates.as_ref(), descriptor_set).await?;
 
         let address = config.listen.monitor;
         let monitor_error = BindError::of("monitor", "--monitor-listen", address);
@@ -178,11 +178,12 @@ impl Node {
             let limit = PEER_CONNECTIONS_MAX.min(super::file_limit::connections_cap(&config));
             let listener = BoundedListener::bind(address, limit).await.map_err(error)?;
             let address = listener.local_addr().map_err(error)?;
+            let listener = listener.closing_after_pause(&clock);
             peer = Some((Arc::new(Mutex::new(Some(listener))), address));
         }
-        let gateway = gateway::bind(&config).await?;
-        let nats = NatsListeners::bind(&config, monitor.clone()).await?;
-        let kafka = KafkaListener::bind(&config).await?;
+        let gateway = gateway::bind(&config, &clock).await?;
+        let nats = NatsListeners::bind(&config, &clock, monitor.clone()).await?;
+        let kafka = KafkaListener::bind(&config, &clock).await?;
         let ports = Ports {
             client: client.local_addr().map_err(PrepareError::LocalAddress)?,
             monitor: monitor_listener.local_addr().map_err(monitor_error)?,

@@ -5,8 +5,8 @@
 //!
 //! Each operation checks for a pause itself, because the right response depends on the caller. A publish session must
 //! end, a catalog change that was already sent must report an unknown outcome, and the planner must discard its
-//! observations. A request that waited in a socket is admitted only after the pause, so changes are also rejected for a
-//! short time afterwards.
+//! observations. The listeners close their connections, which discards the requests that waited in a socket. A request
+//! that was already read may be admitted only after the pause, so changes are also rejected for a short time afterwards.
 
 use std::time::Instant;
 
