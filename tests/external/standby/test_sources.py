@@ -112,6 +112,20 @@ def test_a_message_that_a_copy_skips_fails_health(deployment):
     assert [eu.finish_jobs("jobs", "workers", 1) for _ in range(2)] == [["x" * 500], ["small"]]
 
 
+def test_a_source_refills_a_full_queue_promptly(deployment):
+    eu = deployment.add("eu")
+    eu.run("stream create clicks")
+    publish(eu, "clicks", "123456789")
+    eu.run("stream create jobs --source clicks --retention work-queue --max-messages 1")
+    eu.client.create_consumer("jobs", "workers")
+    with eu.client.consumer("jobs", "workers") as worker:
+        for number in b"123456789":
+            # A delay that doubled with each full queue would exceed this wait.
+            [job] = worker.fetch(1, wait=5)
+            assert job.payload == bytes([number])
+            job.ack()
+
+
 def test_a_restored_queue_keeps_finished_jobs_for_its_former_copies(deployment, tmp_path):
     eu, us = deployment.add("eu"), deployment.add("us")
     eu.client.create_stream("jobs", retention="work-queue")

@@ -162,7 +162,7 @@ impl Mirrors {
             tracing::debug!(%shard, problem, "mirroring was interrupted; retrying");
             task.progress.lock().problem = problem;
         };
-        let is_urgent = || {
+        let is_urgent = |_: &Result<(), MirrorError>| {
             self.local
                 .control
                 .view()

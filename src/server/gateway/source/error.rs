@@ -71,3 +71,13 @@ pub(crate) enum SourceError {
     #[error(transparent)]
     Transform(#[from] TransformError),
 }
+
+impl SourceError {
+    /// Returns whether the destination has no room for the next message.
+    pub(super) fn is_full(&self) -> bool {
+        matches!(
+            self,
+            Self::Rejected(PublishRejection::StreamFull | PublishRejection::SubjectFull { .. })
+        )
+    }
+}

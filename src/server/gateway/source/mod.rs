@@ -22,7 +22,6 @@ mod store;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -52,7 +51,7 @@ use crate::base::Tasks;
 use crate::broker::Consistency;
 use crate::broker::ShardAccess;
 use crate::control::view::{Paused, StreamView};
-use crate::machine::{Epochs, PublishRejection};
+use crate::machine::Epochs;
 use crate::model::{Revision, Sequence, StreamId};
 use crate::wire::ancestor::Ancestor;
 use crate::wire::{internal as pb, v1};
@@ -276,16 +275,11 @@ impl Sources {
             );
             task.progress.lock().problem = problem;
         };
-        let is_subject_full = AtomicBool::new(false);
-        let attempt = || async {
-            let result = self.read_all(&task).await;
-            let is_full = matches!(result, Err(SourceError::Rejected(PublishRejection::SubjectFull { .. })));
-            is_subject_full.store(is_full, Ordering::Relaxed);
-            result
+        // A source resumes promptly when an ack makes room, or when its owner regains the right.
+        let is_paused = |result: &Result<(), SourceError>| {
+            result.as_ref().is_err_and(SourceError::is_full) || self.check_owner(&task).is_err()
         };
-        // A source resumes promptly when an ack frees the subject, or when its owner regains the right.
-        let is_paused = || is_subject_full.load(Ordering::Relaxed) || self.check_owner(&task).is_err();
-        retry_until_cancelled(&self.links, &task.ended, is_paused, attempt, failed).await;
+        retry_until_cancelled(&self.links, &task.ended, is_paused, || self.read_all(&task), failed).await;
     }
 
     /// Fails if the owner of a task's source may no longer read it.

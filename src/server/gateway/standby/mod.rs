@@ -108,7 +108,7 @@ impl Gateway {
         retry_until_cancelled(
             &self.links,
             &ended,
-            || true,
+            |_| true,
             || self.confirm_once(&stream, place),
             failed,
         )
