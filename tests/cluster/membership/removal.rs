@@ -164,4 +164,5 @@ async fn voter_with_hung_disk_blocks_a_removal() {
     cluster[2].faults("sync-delay-us 600000000");
     let (done, said) = run(&server, "node remove node-2 --force --accept-loss --yes").await;
     assert!(!done && said.contains("has a lagging or failed replica"), "{said}");
+    assert!(said.contains("WOULD_BREAK_QUORUM"), "{said}");
 }

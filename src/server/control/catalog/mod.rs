@@ -325,7 +325,11 @@ impl Catalog {
         let removes = matches!(command.op, Some(pb::meta_command::Op::RemoveNode(_)));
         let mut again = 0;
         loop {
-            let answer = self.enrich_and_propose(command.clone()).await?;
+            let answer = match self.enrich_and_propose(command.clone()).await {
+                // As an outcome, the rejection keeps its reason when another node has forwarded the command.
+                Err(AdminError::Refused(refusal)) if removes => (LogIndex::new(0), MetaOutcome::Rejected(refusal)),
+                answer => answer?,
+            };
             // The membership changed between validation and commit. Validate again.
             let is_late = removes && matches!(answer.1, MetaOutcome::Rejected(MetaRejection::StaleEpoch { .. }));
             if let MetaOutcome::Rejected(MetaRejection::NotEnoughNodes { nodes, live, .. }) = answer.1
