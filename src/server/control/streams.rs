@@ -15,7 +15,7 @@ use crate::base::boxed;
 use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::{Revision, Sequence, ShardId, StreamId};
 use crate::wire::options;
-use crate::wire::{internal as pb, spec, v1};
+use crate::wire::{internal as pb, jetstream, spec, v1};
 
 /// Timeout for a committed change of a stream to appear in this node's copy of the catalog.
 const TAKE_EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -153,11 +153,11 @@ impl StreamAdmin {
             // The defaults depend on the cluster's settings, and on whether the stream exists.
             self.catalog.barrier().await?;
         }
-        let current = view.stream(&namespace, &name);
-        let current = current.as_ref().map(|stream| &stream.spec);
+        let existing = view.stream(&namespace, &name);
+        let current = existing.as_ref().map(|stream| &stream.spec);
         let mut spec = spec::with_queue_default(&requested, current, view.feature_level());
         self.choose_replicas(&mut spec);
-        let spec = validate(&spec)?;
+        let mut spec = validate(&spec)?;
         if spec.sealed {
             let why = "sealed: a stream cannot be created sealed; create it, publish its messages, then seal it with \
                 an update";
@@ -165,6 +165,11 @@ impl StreamAdmin {
         }
         let is_remembered = Feature::Declarations.is_active(view.feature_level());
         let declaration = is_remembered.then(|| pb::Declaration::of_stream(&requested, &spec));
+        if let Some(existing) = &existing
+            && view.declares_sources_of(existing, &spec)
+        {
+            spec.sources.clone_from(&existing.spec.sources);
+        }
         let owners = match current {
             // The request only confirms the existing stream, which keeps its owners.
             Some(_) => view.owners_after(None, &spec, origin.actor.as_ref()),
@@ -458,6 +463,10 @@ impl StreamAdmin {
         let mut spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
         if spec.subjects != current.spec.subjects {
             spec.key_prefix = mainstem_protocol::wire::topics::key_prefix_after(&current.spec, &spec);
+        }
+        // JetStream's settings refer to each source by its requested name.
+        if !jetstream::has_rules(&spec) {
+            self.local.view.keep_source_names(&current, &mut spec);
         }
         self.check_added_subjects(&current.spec, &spec)?;
         self.check_dedicated(&current, &spec)?;

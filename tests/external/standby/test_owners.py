@@ -256,3 +256,25 @@ def test_a_schedule_keeps_its_owner_in_a_cluster_with_another_name(deployment, t
     with close(other, tmp_path) as admin:
         other.run(f"backup restore jobs --users --keep-settings --from {tmp_path}/backup")
         assert_ticks(admin)
+
+
+def test_a_source_that_a_failover_renamed_is_still_the_declared_source(regions, tmp_path):
+    eu, us = regions
+    eu.run("gateway add us --share names,users")
+    us.run("gateway add eu --share names,users")
+    eu.run("stream create payments")
+    (tmp_path / "copy.toml").write_text('[streams.copy]\nsources = ["payments"]\n')
+    with (
+        close(eu, tmp_path),
+        close(us, tmp_path) as standby,
+        create_user(eu, tmp_path, "bob", "read payments", "manage,read copy") as bob,
+    ):
+        # An edit leaves no declaration of the source for `stream create` to match.
+        bob.create_stream("copy")
+        bob.update_stream("copy", sources=[Source("payments")])
+        eventually(lambda: "eu/bob" in us.run("user ls") and len(standby.mirrors()) == 2)
+        us.run("region failover --from eu --yes")
+        us.run("stream create copy --source payments")
+        assert "0 changes" in us.run(f"apply {tmp_path}/copy.toml")
+        assert "eu/bob owns source eu:payments" in us.run("stream edit copy --source payments")
+        assert "eu/bob owns source us:payments" in us.run("stream edit copy --source us:payments")

@@ -9,6 +9,7 @@ mod mirrors;
 mod owners;
 mod republish;
 mod shape;
+mod sources;
 mod stream;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};

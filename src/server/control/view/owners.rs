@@ -125,7 +125,14 @@ impl View {
         for source in &spec.sources {
             let user = match current {
                 Some(current) if current.spec.sources.contains(source) => current.source_owner(source),
-                Some(current) => current.source_owner(source).or(caller),
+                Some(current) => {
+                    // Another name for the same source must not resume it under a new owner.
+                    let mut removed = current.spec.sources.iter().filter(|old| !spec.sources.contains(old));
+                    match removed.find(|old| self.is_same_source(&current.spec.namespace, old, source)) {
+                        Some(renamed) => current.source_owner(renamed),
+                        None => current.source_owner(source).or(caller),
+                    }
+                }
                 None => caller,
             };
             owners.sources.extend(user.map(|user| pb::SourceOwner {

@@ -227,7 +227,7 @@ impl Sources {
                     revision: stream.revision,
                     index: place,
                     level: self.local.control.view().feature_level(),
-                    is_local: !self.is_remote(source) || self.moved_together(&stream, source),
+                    is_local: !self.is_remote(source) || self.local.control.view().moved_together(&stream, source),
                 };
                 wanted.insert(key, (stream.clone(), source.clone()));
             }
@@ -336,16 +336,6 @@ impl Sources {
 
     fn is_remote(&self, source: &v1::StreamSource) -> bool {
         !source.cluster.is_empty() && source.cluster != self.local.cluster_name
-    }
-
-    /// Returns true if both a stream and its source have failed over from the source's cluster to this one.
-    fn moved_together(&self, stream: &StreamView, source: &v1::StreamSource) -> bool {
-        let has_moved = |stream: &StreamView| stream.moved_from() == Some(source.cluster.as_str());
-        let view = self.local.control.view();
-        has_moved(stream)
-            && view
-                .stream(&stream.spec.namespace, &source.stream)
-                .is_some_and(|own| has_moved(&own))
     }
 
     /// Returns the id and settings of a stream in the cluster of a task's source.

@@ -39,6 +39,9 @@ impl StreamHandler {
             }
             let checked = spec::normalise(wanted).and_then(|wanted| spec::supported_at(wanted, level));
             *wanted = checked.map_err(|error| invalid(reason::BAD_SPEC, error))?;
+            if let Ok(current) = &current {
+                self.broker.view().keep_source_names(current, wanted);
+            }
             if let Ok(current) = &current
                 && let Some(error) = spec::permanent_setting_error(&current.spec, wanted)
             {
