@@ -279,7 +279,8 @@ impl Client {
     /// Users return without the credentials that this cluster remembers as revoked or removed.
     ///
     /// Returns the entries that were skipped, such as `user billing`: those that exist with other settings, removed
-    /// issuers, and those that depend on a skipped role or issuer, because its namesake could give other access.
+    /// issuers, and those that depend on a skipped role or issuer, because its namesake could give other access. A user
+    /// that also has other credentials loses only its token matches of a skipped issuer.
     pub async fn restore_access(&self, access: &v1::AccessBackup) -> Result<Vec<String>, ClientError> {
         let mut skipped = Vec::new();
         let mut skipped_roles = Vec::new();
@@ -304,22 +305,25 @@ impl Client {
                 skipped_issuers.push(issuer.name.clone());
             }
         }
-        let has_skipped_issuer = |held: &v1::Credential| {
-            let Some(v1::credential::Kind::Token(token)) = &held.kind else {
-                return false;
-            };
-            skipped_issuers.contains(&token.issuer)
-        };
         for user in &access.users {
-            if user.roles.iter().any(|role| skipped_roles.contains(&role))
-                || user.credentials.iter().any(has_skipped_issuer)
-            {
-                skipped.push(format!("user {}", user.name));
+            let (mut user, mut omitted) = (user.clone(), Vec::new());
+            let entry = format!("user {}", user.name);
+            user.credentials.retain(|held| match &held.kind {
+                Some(v1::credential::Kind::Token(token)) if skipped_issuers.contains(&token.issuer) => {
+                    omitted.push(format!("token match {token} of {entry}"));
+                    false
+                }
+                _ => true,
+            });
+            // A user without other credentials stays missing, so that a later restore can create it whole.
+            let is_unusable = !omitted.is_empty() && user.credentials.is_empty();
+            if is_unusable || user.roles.iter().any(|role| skipped_roles.contains(&role)) {
+                skipped.push(entry);
                 continue;
             }
-            match self.send_user(user.clone(), true).await {
-                Ok(_) => {}
-                Err(error) if error.code == tonic::Code::AlreadyExists => skipped.push(format!("user {}", user.name)),
+            match self.send_user(user, true).await {
+                Ok(_) => skipped.append(&mut omitted),
+                Err(error) if error.code == tonic::Code::AlreadyExists => skipped.push(entry),
                 Err(error) => return Err(error),
             }
         }

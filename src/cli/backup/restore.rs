@@ -185,7 +185,9 @@ impl RestoreArgs {
             match super::users::restore(&client, backup, &origin, self.adopt_users.as_deref()).await {
                 Ok(conflicts) => {
                     for conflict in &conflicts {
-                        output::warning(format_args!("skipped {conflict}: it conflicts with an existing entry"));
+                        output::warning(format_args!(
+                            "skipped {conflict}: it conflicts with an existing entry, or needs a skipped role or issuer"
+                        ));
                     }
                     output::status("restored the users, roles and quotas; the access mode was not changed");
                     report.access_conflicts.get_or_insert_default().extend(conflicts);

@@ -80,7 +80,8 @@ pub(super) async fn restore(
     let omitted = Vec::from_iter(&wanted - &now).join(", ");
     if restored.is_ok() && !omitted.is_empty() {
         output::status(format!(
-            "these credentials were not restored: {omitted}. To give a user a new key, run `mainstem key create`"
+            "these credentials were not restored: {omitted}. To give a user a new key, run `mainstem key create`; \
+             to add a token match, run `mainstem user edit --token`"
         ));
     }
     restored

@@ -245,6 +245,21 @@ async fn command_line_manages_exports_and_restores_issuers() {
     assert_eq!(who_am_i(&bearer(&api, &service)).await.unwrap(), "shop");
     let discovered = restored.list_issuers().await.unwrap().remove(0).state.unwrap();
     assert_eq!(discovered.token_endpoint, format!("{}/token", provider.url));
+
+    // An issuer with other settings costs a user only its token match.
+    let mut mixed = user("mixed", &[]);
+    mixed.credentials = vec![(&ApiKey::generate()).into(), token_credential("sso:sub=mixed")];
+    access.users = vec![mixed];
+    access.issuers.retain(|issuer| issuer.name == "sso");
+    access.issuers[0].audiences.push("another".into());
+    let skipped = restored.restore_access(&access).await.unwrap();
+    assert_eq!(skipped, ["issuer sso", "token match sso:sub=mixed of user mixed"]);
+    let users = restored.list_users().await.unwrap();
+    assert!(
+        users
+            .iter()
+            .any(|one| one.name == "mixed" && one.credentials.len() == 1)
+    );
 }
 
 fn client_of(cluster: &Cluster, directory: &Path) -> mainstem::client::Client {
