@@ -229,6 +229,12 @@ async fn restore(client: &Client, from: &str, format: Format) -> Result<(), Fail
     for name in &response.restored {
         output::status(format!("user {name} is restored"));
     }
+    if !response.restored.is_empty() {
+        output::warning(
+            "roles, `operate`, `backup` and grants in the system namespace are not restored, because a linked cluster may not \
+             give them; add them with `mainstem user edit` and `mainstem grant`",
+        );
+    }
     for (name, why) in &response.failures {
         output::warning(format!("cannot restore user {name:?}: {why}"));
     }

@@ -167,7 +167,8 @@ async fn destroyed_region_gets_back_its_streams_and_users() {
     let eu = start("eu", &to_us).await;
     run(&us, &format!("gateway add eu --renew --url {}", eu.gateway), 0);
     shows(&eu, "gateway ls", "1/1").await;
-    run(&eu, "user restore --from us", 0);
+    let warnings = run(&eu, "user restore --from us", 0).1;
+    assert!(warnings.contains("`backup`"), "{warnings}");
     expect(&eu, "region failback --from us --yes", 0, "2 of 2 streams");
     publish(&eu, "after");
     assert_eq!(run(&eu, "sub orders --raw", 0).0, "before\nduring\nafter\n");
