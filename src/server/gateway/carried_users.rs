@@ -82,6 +82,26 @@ fn fill_page(response: &mut pb::ShareUsersResponse, users: impl Iterator<Item = 
     }
 }
 
+/// Returns each group that has roles as a user with their grants, sorted by name.
+fn groups_after(access: &AccessView, after: &str) -> impl Iterator<Item = v1::User> {
+    let mut groups = BTreeMap::<String, Vec<String>>::new();
+    for issuer in access.issuers() {
+        for given in &issuer.group_roles {
+            let name = format!("{}:groups={}", issuer.name, given.group);
+            if name.as_str() > after {
+                groups.entry(name).or_default().push(given.role.clone());
+            }
+        }
+    }
+    groups.into_iter().map(move |(name, roles)| {
+        access.without_roles(v1::User {
+            name,
+            roles,
+            ..v1::User::default()
+        })
+    })
+}
+
 /// Removes the credentials and grants that the caller's cluster version does not allow. It would reject the whole user.
 fn omit_unsupported(user: &mut v1::User, request: &pb::ShareUsersRequest) {
     if !Feature::Tokens.is_active(request.cluster_version) {
@@ -170,6 +190,7 @@ impl Gateway {
         response.cluster_id = cluster_id;
         response.closed = access.mode() == v1::AccessMode::Closed;
         response.shared = true;
+        let may_inspect = link.is_some() || self.access.allows(caller, v1::RemoteRight::TakeOver);
         match (request.list(), link) {
             (pb::UserList::Own, Some(_)) => {
                 response.revoked_keys = access.revoked_keys().to_vec();
@@ -187,11 +208,14 @@ impl Gateway {
                 });
                 fill_page(&mut response, orphans);
             }
-            (pb::UserList::Effective, _) if link.is_some() || self.access.allows(caller, v1::RemoteRight::TakeOver) => {
+            (pb::UserList::Effective, _) if may_inspect => {
                 let users = access.effective_users_after(after);
                 fill_page(&mut response, users.map(|user| access.without_roles(redacted(&user))));
             }
-            (pb::UserList::Own | pb::UserList::Orphaned | pb::UserList::Effective, _) => response.shared = false,
+            (pb::UserList::Groups, _) if may_inspect => fill_page(&mut response, groups_after(&access, after)),
+            (pb::UserList::Own | pb::UserList::Orphaned | pb::UserList::Effective | pb::UserList::Groups, _) => {
+                response.shared = false
+            }
         }
         for user in &mut response.users {
             omit_unsupported(user, &request);

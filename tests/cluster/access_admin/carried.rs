@@ -259,6 +259,13 @@ async fn token_selects_a_carried_user_once_the_issuer_lists_its_home() {
     us_admin.run("issuer edit sso --carried-from eu");
     assert_eq!(shop.who_am_i().await.unwrap(), "eu/shop");
     assert!(lockouts(&us, &key, "eu", true).await.is_empty());
+    for (admin, is_missing_here) in [(&eu_admin, true), (&us_admin, false)] {
+        admin.run("role create senders --publish orders");
+        admin.run("issuer edit sso --add-group-role ops=senders");
+        let group = "sso:groups=ops".to_owned();
+        assert!(lockouts(&us, &key, "eu", false).await.contains(&group));
+        assert_eq!(lockouts(&us, &key, "eu", true).await.contains(&group), is_missing_here);
+    }
     eu_admin.run("issuer rm sso --yes");
     wait_for_login(&shop, "BAD_CREDENTIAL").await;
     eu_admin.run(&format!("{add_issuer} --yes"));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::rights::satisfies;
 use super::{Permission, Subjects, explain};
-use crate::machine::meta::{AccessView, LinkScope, Route};
+use crate::machine::meta::{AccessView, Account, LinkScope, Route};
 use crate::model::access::{ANONYMOUS, split_user_name};
 use crate::wire::access::{Consumers, Grant, token_match};
 use crate::wire::v1::credential::Kind;
@@ -53,6 +53,36 @@ impl Failover<'_> {
         };
         let mut lockout = v1::Lockout::default();
         (lockout.user, lockout.reason) = (name, reason);
+        Some(lockout)
+    }
+
+    /// Checks the tokens to which the writer gives roles by their group. Such roles apply only in the cluster that defines them.
+    pub fn group_lockout(&self, group: &v1::User) -> Option<v1::Lockout> {
+        let (issuer, name) = group.name.split_once(":groups=")?;
+        let given = self.access.issuer(issuer).into_iter().flat_map(|own| &own.group_roles);
+        let roles = given
+            .filter(|given| given.group == name)
+            .map(|given| given.role.clone());
+        let account = Account::with_roles(group.name.clone(), roles.collect());
+        let is_denied = |permission: Permission<'_>| !satisfies(self.access, &account, permission);
+        let own = self.own_cluster;
+        let reason = if self.is_closed()
+            && self
+                .find_use(group, |permission| is_denied(permission).then(String::new))
+                .is_some()
+        {
+            format!(
+                "group roles apply only in their own cluster; give the group its roles in cluster {own:?} with `mainstem \
+                 issuer edit --add-group-role`, and connect its clients to that cluster"
+            )
+        } else if self.is_forced {
+            return None;
+        } else {
+            self.find_use(group, |_| Some(String::new()))?;
+            format!("tokens with group roles are not forwarded; connect their clients to cluster {own:?}")
+        };
+        let mut lockout = v1::Lockout::default();
+        (lockout.user, lockout.reason) = (group.name.clone(), reason);
         Some(lockout)
     }
 

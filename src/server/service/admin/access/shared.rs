@@ -115,6 +115,15 @@ impl AccessHandler {
         self.admission.ensure_member(context, Permission::OPERATE)?;
         let (link, mut response) = (self.link_to(&request.cluster)?, v1::ListLockoutsResponse::default());
         let listed = self.remote_users(&request.cluster, pb::UserList::Effective).await;
+        let mut groups = Vec::new();
+        if listed.is_ok() {
+            match self.remote_users(&request.cluster, pb::UserList::Groups).await {
+                Ok((found, _)) => groups = found,
+                // A cluster below version 7 has no issuers, and can reject the list.
+                Err(error) if error.reason == reason::REMOTE_DENIED => {}
+                Err(error) => response.problem = error.message,
+            }
+        }
         let access = self.control.view().access();
         let is_closed = access.mode() == v1::AccessMode::Closed;
         let (mut users, is_writer_closed) = listed.unwrap_or_else(|error| {
@@ -151,8 +160,13 @@ impl AccessHandler {
             streams,
             now_us: self.admission.now_us(),
         };
-        for user in &users {
-            match failover.lockout(user) {
+        for (index, user) in users.iter().chain(&groups).enumerate() {
+            let lockout = if index < users.len() {
+                failover.lockout(user)
+            } else {
+                failover.group_lockout(user)
+            };
+            match lockout {
                 Some(lockout) if response.lockouts.len() < LOCKOUTS_MAX => response.lockouts.push(lockout),
                 Some(_) => response.unlisted += 1,
                 None => {}
