@@ -20,9 +20,9 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use mainstem_client::proto::{AccessBackup, DiscardPolicy, RestoredShard, Stream, StreamSpec};
+use mainstem_client::proto::{AccessBackup, DiscardPolicy, RestoredShard, Stream, StreamSource, StreamSpec};
 use mainstem_protocol::feature::Feature;
-use mainstem_protocol::wire::jetstream_keys::CONFIG_KEY;
+use mainstem_protocol::wire::jetstream_keys::{self, CONFIG_KEY};
 
 use super::Error;
 use super::manifest::{Manifest, RunId, Segment, ShardBackup, StreamBackup};
@@ -210,6 +210,48 @@ pub struct StreamPlan {
 }
 
 impl StreamPlan {
+    /// Makes the streams in `plans` copy from each other. In a standby's backup, their sources name the original cluster.
+    pub fn connect_sources(plans: &mut [Self]) {
+        let names = plans
+            .iter()
+            .map(|plan| (plan.spec.namespace.clone(), plan.spec.name.clone()));
+        let names = BTreeSet::from_iter(names);
+        for plan in plans {
+            for source in std::mem::take(&mut plan.original.sources_with_copy) {
+                if source.stream != plan.spec.name
+                    && names.contains(&(plan.spec.namespace.clone(), source.stream.clone()))
+                {
+                    plan.make_local(&source);
+                }
+            }
+        }
+    }
+
+    /// Removes the cluster from the name of a source, which keeps its owner and its start.
+    fn make_local(&mut self, remote: &StreamSource) {
+        let mut local = remote.clone();
+        local.cluster.clear();
+        let is_taken = |other: &StreamSource| {
+            other.cluster.is_empty() && other.stream == local.stream && other.filter == local.filter
+        };
+        if self.spec.sources.iter().any(is_taken) {
+            return;
+        }
+        if let Some(mut settings) = jetstream_keys::decode(&self.spec.metadata)
+            && settings.start(remote).is_some()
+        {
+            settings.start_mut(remote).cluster.clear();
+            jetstream_keys::encode(Some(settings), &mut self.spec.metadata);
+        }
+        let setting = format!("source {remote}");
+        if let Some(owner) = self.original.owners.iter_mut().find(|owner| owner.setting == setting) {
+            owner.setting = format!("source {local}");
+        }
+        if let Some(source) = self.spec.sources.iter_mut().find(|source| **source == *remote) {
+            *source = local;
+        }
+    }
+
     fn whole(run: &Run, stream: &StreamBackup) -> Result<Self, Damage> {
         Ok(StreamPlan {
             spec: run.spec_of(stream)?,

@@ -79,6 +79,7 @@ fn description_of(stream: &Stream) -> Stream {
         copied_by: stream.copied_by.clone(),
         awaited_copies: stream.awaited_copies.clone(),
         declared_settings: stream.declared_settings.clone(),
+        sources_with_copy: stream.sources_with_copy.clone(),
         ..Stream::default()
     }
 }

@@ -252,6 +252,7 @@ impl RestoreArgs {
         for (namespace, name) in selected {
             plans.extend(source.plan(namespace, name)?);
         }
+        StreamPlan::connect_sources(&mut plans);
         Ok(plans)
     }
 }

@@ -258,7 +258,7 @@ def test_a_schedule_keeps_its_owner_in_a_cluster_with_another_name(deployment, t
         assert_ticks(admin)
 
 
-def test_a_source_that_a_failover_renamed_is_still_the_declared_source(regions, tmp_path):
+def test_a_source_that_a_failover_renamed_is_still_the_declared_source(deployment, regions, tmp_path):
     eu, us = regions
     eu.run("gateway add us --share names,users")
     us.run("gateway add eu --share names,users")
@@ -277,4 +277,12 @@ def test_a_source_that_a_failover_renamed_is_still_the_declared_source(regions, 
         us.run("stream create copy --source payments")
         assert "0 changes" in us.run(f"apply {tmp_path}/copy.toml")
         assert "eu/bob owns source eu:payments" in us.run("stream edit copy --source payments")
+        us.run(f"backup run nightly --users --to {tmp_path}/backup")
         assert "eu/bob owns source us:payments" in us.run("stream edit copy --source us:payments")
+
+    other = deployment.add("other")
+    with close(other, tmp_path) as admin:
+        other.run(f"backup restore --all --users --adopt-users eu --keep-settings --from {tmp_path}/backup")
+        assert "eu-bob owns source payments" in other.run("stream info copy")
+        admin.publish("payments", "restored")
+        eventually(lambda: payloads(admin, "copy") == ["restored"])

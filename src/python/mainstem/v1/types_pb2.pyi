@@ -280,7 +280,7 @@ class Placement(_message.Message):
     def __init__(self, zones: _Optional[_Iterable[str]] = ..., tags: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class Stream(_message.Message):
-    __slots__ = ("spec", "stream_id", "epoch", "revision", "created_us", "state", "removed_until_us", "map", "shards", "written_in", "restoring", "durability_lowered", "next_standby", "owners", "retained_for", "copied_by", "awaited_copies", "declared_settings")
+    __slots__ = ("spec", "stream_id", "epoch", "revision", "created_us", "state", "removed_until_us", "map", "shards", "written_in", "restoring", "durability_lowered", "next_standby", "owners", "retained_for", "copied_by", "awaited_copies", "declared_settings", "sources_with_copy")
     class DeclaredSettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -306,6 +306,7 @@ class Stream(_message.Message):
     COPIED_BY_FIELD_NUMBER: _ClassVar[int]
     AWAITED_COPIES_FIELD_NUMBER: _ClassVar[int]
     DECLARED_SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    SOURCES_WITH_COPY_FIELD_NUMBER: _ClassVar[int]
     spec: StreamSpec
     stream_id: str
     epoch: int
@@ -324,7 +325,8 @@ class Stream(_message.Message):
     copied_by: _containers.RepeatedScalarFieldContainer[str]
     awaited_copies: _containers.RepeatedScalarFieldContainer[str]
     declared_settings: _containers.ScalarMap[str, int]
-    def __init__(self, spec: _Optional[_Union[StreamSpec, _Mapping]] = ..., stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., created_us: _Optional[int] = ..., state: _Optional[_Union[StreamState, str]] = ..., removed_until_us: _Optional[int] = ..., map: _Optional[_Union[ShardMap, _Mapping]] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., written_in: _Optional[str] = ..., restoring: bool = ..., durability_lowered: bool = ..., next_standby: _Optional[str] = ..., owners: _Optional[_Iterable[_Union[StreamOwner, _Mapping]]] = ..., retained_for: _Optional[_Iterable[str]] = ..., copied_by: _Optional[_Iterable[str]] = ..., awaited_copies: _Optional[_Iterable[str]] = ..., declared_settings: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    sources_with_copy: _containers.RepeatedCompositeFieldContainer[StreamSource]
+    def __init__(self, spec: _Optional[_Union[StreamSpec, _Mapping]] = ..., stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., revision: _Optional[int] = ..., created_us: _Optional[int] = ..., state: _Optional[_Union[StreamState, str]] = ..., removed_until_us: _Optional[int] = ..., map: _Optional[_Union[ShardMap, _Mapping]] = ..., shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., written_in: _Optional[str] = ..., restoring: bool = ..., durability_lowered: bool = ..., next_standby: _Optional[str] = ..., owners: _Optional[_Iterable[_Union[StreamOwner, _Mapping]]] = ..., retained_for: _Optional[_Iterable[str]] = ..., copied_by: _Optional[_Iterable[str]] = ..., awaited_copies: _Optional[_Iterable[str]] = ..., declared_settings: _Optional[_Mapping[str, int]] = ..., sources_with_copy: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ...) -> None: ...
 
 class StreamOwner(_message.Message):
     __slots__ = ("setting", "user", "paused")

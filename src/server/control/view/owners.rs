@@ -316,7 +316,10 @@ impl View {
 
     /// Describes the state that a restored stream takes over besides its settings. See `BeginRestoreRequest.original`.
     pub fn describe_original(&self, stream: &StreamView) -> v1::Stream {
+        let mut sources_with_copy = stream.spec.sources.clone();
+        sources_with_copy.retain(|source| self.has_copy_of(&stream.spec.namespace, source));
         v1::Stream {
+            sources_with_copy,
             owners: self.describe_owners(stream),
             copied_by: holds::copied_by(&stream.holds),
             awaited_copies: holds::awaited_copies(&stream.holds),
