@@ -141,16 +141,32 @@ impl ApplyArgs {
                 check_still_planned(&steps, &Planner::plan(&client, &file, namespace).await?)?;
             }
         }
+        // An unresponsive node must not hold back the remaining revocations.
+        let mut unconfirmed: Option<Failure> = None;
         for (done, step) in steps.into_iter().enumerate() {
             let context = format!("stopped at {} after {done} of {changes}", step.target);
-            if let Err(mut failure) = step.action.run(&client).await {
-                if done > 0 {
-                    failure.outcome = "the earlier changes remain; correct the cause, and apply the file again".into();
+            match step.action.run(&client).await {
+                Ok(failure) => unconfirmed = failure.or(unconfirmed),
+                Err(mut failure) => {
+                    if let Some(unconfirmed) = unconfirmed {
+                        unconfirmed.print();
+                    }
+                    if done > 0 {
+                        failure.outcome =
+                            "the earlier changes remain; correct the cause, and apply the file again".into();
+                    }
+                    return Err(failure.context(context));
                 }
-                return Err(failure.context(context));
             }
         }
         output::status(format!("made {changes}"));
-        durability::check(&client, &file).await
+        let checked = durability::check(&client, &file).await;
+        let Some(unconfirmed) = unconfirmed else {
+            return checked;
+        };
+        if let Err(failure) = checked {
+            failure.print();
+        }
+        Err(unconfirmed)
     }
 }

@@ -163,7 +163,9 @@ impl Action {
     }
 
     /// Makes the change. IDs keep a deletion from affecting a successor that was created during the confirmation.
-    pub async fn run(self, client: &Client) -> Result<(), Failure> {
+    ///
+    /// Returns `Ok(Some(_))` if a restriction is committed, but some nodes have not confirmed it.
+    pub async fn run(self, client: &Client) -> Result<Option<Failure>, Failure> {
         let change = if self.sign() == '-' || matches!(self, Self::ReplaceIssuer(_)) {
             Change::Restricts
         } else {
@@ -210,6 +212,6 @@ impl Action {
             Self::CreateUser(user) => propagation = client.create_user(user).await?.propagation,
             Self::UpdateUser(edit) => propagation = client.update_user(edit).await?.propagation,
         }
-        check_propagation(propagation.as_ref(), change)
+        Ok(check_propagation(propagation.as_ref(), change).err())
     }
 }

@@ -488,6 +488,8 @@ async fn revoke_names_the_nodes_that_did_not_confirm() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let anna = Shell::closed(&cluster.nodes[0]);
     anna.ok("mainstem user create bob --key-out bob.key");
+    anna.ok("mainstem role create first --read orders");
+    anna.ok("mainstem role create second --read orders");
     let id = anna.key_ids("bob").remove(0);
     let name = anna.json(&format!("mainstem info --server {}", cluster.nodes[2].client_addr()))["node_name"].clone();
     cluster.kill(2).await;
@@ -500,4 +502,10 @@ async fn revoke_names_the_nodes_that_did_not_confirm() {
     let result: Value = serde_json::from_str(&stdout).unwrap();
     assert_eq!(result["unconfirmed_nodes"], json!([name]));
     anna.user("bob").exits(7, "mainstem info");
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "[roles.first]\ngrants = []\n[roles.second]\ngrants = []\n").unwrap();
+    let apply = format!("mainstem apply {}", file.path().display());
+    anna.reports(10, &format!("{apply} --yes"), "made 2 changes");
+    anna.ok(&format!("{apply} --dry-run --exit-code"));
 }
