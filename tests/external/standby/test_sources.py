@@ -53,6 +53,11 @@ def test_a_work_queue_keeps_finished_jobs_for_a_remote_copy(deployment):
     us.run("gateway resume eu")
     eventually(lambda: is_empty(eu, "jobs"))
 
+    # An undeleted stream has its hold when the command returns.
+    eventually(lambda: "sources in cluster us" not in eu.run("stream info jobs"))
+    us.run("stream undelete archive")
+    assert "sources in cluster us" in eu.run("stream info jobs")
+
 
 def test_a_promoted_work_queue_waits_for_a_copy_in_the_former_region(deployment, regions):
     eu, us = regions

@@ -65,7 +65,7 @@ pub trait Links: Send + Sync + 'static {
         shards: Vec<u32>,
     ) -> BoxFuture<'a, Result<bool, BarrierError>>;
 
-    /// Waits until a stream that was just created or edited keeps its messages for its readers, and its sources keep theirs
+    /// Waits until a stream that was just activated or edited keeps its messages for its readers, and its sources keep theirs
     /// for it. An unreachable cluster does so later. Returns false if a reachable one has not done so in time.
     fn place_holds<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, bool>;
 

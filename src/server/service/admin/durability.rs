@@ -101,7 +101,7 @@ impl StreamHandler {
 
     /// Makes the acks of a restored or undeleted stream wait for the standby that a region policy requires, as they would
     /// in a new stream.
-    pub(crate) async fn enforce_policy(
+    pub(super) async fn enforce_policy(
         &self,
         mut stream: Arc<StreamView>,
         context: &RequestContext,

@@ -42,7 +42,7 @@ const PAGE_MAX: u32 = PAGE_SIZE_MAX;
 /// Size of a page without its streams, which is mostly the next page token.
 const PAGE_OVERHEAD: usize = 1 << 10;
 
-/// Fails if the holds of a new or edited stream are not known to be in force.
+/// Fails if the holds of a stream are not known to be in force.
 fn check_holds(has_holds: bool) -> Result<(), ServiceError> {
     if has_holds {
         return Ok(());
@@ -347,10 +347,23 @@ impl StreamHandler {
             .map_err(|error| redact(context, &request.namespace, error))?;
         self.warn_if_duplicate(&stream);
         self.announce(reservation, &stream).await;
-        let stream = self.enforce_policy(stream, context).await?;
+        let stream = self.complete_activation(stream, context).await?;
         Ok(v1::UndeleteStreamResponse {
             stream: Some(self.describe(&stream).await),
         })
+    }
+
+    /// Gives a stream that became active without being created the holds and the durability that a new stream gets.
+    #[boxed]
+    pub(crate) async fn complete_activation(
+        &self,
+        stream: Arc<StreamView>,
+        context: &RequestContext,
+    ) -> Result<Arc<StreamView>, ServiceError> {
+        let has_holds = self.operations.place_holds(&stream).await;
+        let stream = self.enforce_policy(stream, context).await?;
+        check_holds(has_holds)?;
+        Ok(stream)
     }
 
     #[boxed]

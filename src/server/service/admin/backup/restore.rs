@@ -464,7 +464,7 @@ impl BackupHandler {
             self.control.streams().end_restoring(&stream, origin).await?;
         }
         let stream = self.settled(&stream).await?;
-        let stream = self.streams.enforce_policy(stream, context).await?;
+        let stream = self.streams.complete_activation(stream, context).await?;
         Ok(v1::FinishRestoreResponse {
             stream: self.streams.describe_all(&[&stream]).await.pop(),
         })
