@@ -45,9 +45,12 @@ pub enum Error {
     UnsupportedFormat { key: String, format: u32 },
     #[error("the backup is damaged: {0}")]
     Damaged(#[from] Damage),
-    /// A prune deleted no data object, because this run is damaged.
+    /// A prune deleted no data object, because the manifest of this run is damaged.
     #[error("the backup is damaged: {1}")]
     PruneBlocked(RunId, #[source] Damage),
+    /// A prune deleted nothing, because every run of this backup that would remain has a damaged object.
+    #[error("the backup is damaged: {1}")]
+    NoIntactRun(String, #[source] Damage),
     #[error("{0} holds no complete backup run")]
     NoRuns(Location),
     #[error("an encryption key must be 32 random bytes in base64")]
@@ -88,6 +91,14 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns whether the location cannot be used with the given encryption key, or without one.
+    pub fn is_key_failure(&self) -> bool {
+        matches!(
+            self,
+            Error::KeyRequired(_) | Error::WrongKey(_) | Error::NotEncrypted(_) | Error::DataKeyLost(_)
+        )
+    }
+
     /// Returns whether the location has run out of space.
     pub fn is_storage_full(&self) -> bool {
         let is_full =

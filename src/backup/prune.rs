@@ -179,7 +179,7 @@ async fn require_intact_run(
             return Ok(());
         };
         damaged.insert(key);
-        blocked = blocked.or_else(|| Some(Error::PruneBlocked(id.clone(), damage)));
+        blocked = blocked.or_else(|| Some(Error::NoIntactRun(id.name.clone(), damage)));
     }
     blocked.map_or(Ok(()), Err)
 }

@@ -34,6 +34,13 @@ impl From<Error> for Failure {
                     id.name, id.run
                 ))
             }
+            Error::NoIntactRun(name, _) => {
+                let mut failure = failure(Exit::Failed);
+                failure.outcome = "nothing was deleted, because every run that would remain is damaged".into();
+                failure.hint(format!(
+                    "make an intact run with `mainstem backup run {name} --to LOCATION --full`, and prune again"
+                ))
+            }
             Error::Damaged(_) => failure(Exit::Failed).hint(
                 "`mainstem backup verify --all` shows which runs are intact; select one with --run. `mainstem backup \
                  run --full` makes a new, independent copy",

@@ -235,10 +235,10 @@ impl RunArgs {
             Store::create(&self.to, key.as_ref(), print_event, stop).await
         });
         let store = store.await?;
-        let mut is_full = false;
+        let (mut is_full, mut is_key_failure) = (false, false);
         let copied = until_signal(signals, async |stop| {
             let copied = backup.run(client, &store, stop).await;
-            copied.inspect_err(|error| is_full = error.is_storage_full())
+            copied.inspect_err(|error| (is_full, is_key_failure) = (error.is_storage_full(), error.is_key_failure()))
         });
         let copied = copied.await;
         if let Some(keep) = self.keep.filter(|_| is_full) {
@@ -246,8 +246,11 @@ impl RunArgs {
             self.prune(client, &store, keep, signals).await?;
         }
         let summary = copied.map_err(|mut failure| {
-            failure.outcome =
-                "this run is incomplete, and the next run continues it; earlier runs are not affected".into();
+            failure.outcome = if is_key_failure {
+                "no run was written; earlier runs are not affected".into()
+            } else {
+                "this run is incomplete, and the next run continues it; earlier runs are not affected".into()
+            };
             failure
         })?;
 

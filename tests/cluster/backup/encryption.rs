@@ -80,6 +80,7 @@ async fn encrypted_backup_is_incremental_and_survives_a_prune_and_a_rotation() {
         ] {
             let (_, error) = shell.exits(2, &format!("backup {command} vault{flag}"));
             assert!(error.contains(cause) && !error.contains("damaged"), "{error}");
+            assert!(!error.contains("continues it"), "{error}");
         }
     }
     shell.fails(

@@ -40,6 +40,7 @@ async fn damaged_backup_never_yields_a_usable_stream_and_the_restore_resumes_aft
     fs::remove_file(&segment).unwrap();
     shell.fails(1, &format!("{VERIFY} --quick"), "is missing");
     shell.fails(1, "backup prune --from vault --keep-last 1 --yes", "is missing");
+    shell.fails(1, "backup prune --from vault --keep-last 1 --yes", "--full");
     assert_eq!(shell.files("runs").len(), 2, "the only complete run is kept");
     shell.fails(1, RESTORE, "is missing");
     shell.exits(3, "stream info copy");
