@@ -287,7 +287,10 @@ impl Gateway {
             };
             let is_pending = match self.declare_remotely(&origin, relayed).await {
                 Ok(response) => response.is_pending,
-                Err(error) => matches!(error, CallError::Transport(_) | CallError::NoResponse(_)),
+                Err(error) => matches!(
+                    error,
+                    CallError::Transport(_) | CallError::NoResponse(_) | CallError::Feed(_)
+                ),
             };
             if is_pending {
                 return true;
@@ -301,13 +304,13 @@ impl Gateway {
         cluster: &str,
         declared: pb::DeclaredSources,
     ) -> Result<pb::CompareCopiesResponse, CallError> {
-        let mut client = self.links.client(cluster)?;
+        let (link, mut client) = (self.links.require(cluster)?, self.links.client(cluster)?);
         let request = self.local.as_cluster(pb::CompareCopiesRequest {
             sources: Some(declared),
             ..pb::CompareCopiesRequest::default()
         });
-        match timeout(DECLARATION_TIMEOUT, client.compare_copies(request)).await {
-            Ok(response) => Ok(response?.into_inner()),
+        match timeout(DECLARATION_TIMEOUT, link.watch(client.compare_copies(request))).await {
+            Ok(response) => Ok(response??.into_inner()),
             Err(_) => Err(CallError::NoResponse(DECLARATION_TIMEOUT)),
         }
     }

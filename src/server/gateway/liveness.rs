@@ -116,6 +116,8 @@ pub(super) enum FeedError {
     Silent(String),
     #[error("the link was paused, changed or removed")]
     LinkEnded,
+    #[error("the remote node has stalled, and the link has moved to another one")]
+    Abandoned,
     #[error("the other cluster closed the feed")]
     Closed,
     #[error("{0}")]
@@ -128,16 +130,20 @@ pub(super) struct RemoteFeed {
     pub frames: Streaming<pb::FollowFrame>,
     pub liveness: Liveness,
     pub link_ended: CancellationToken,
+    /// Cancelled when the link has moved away from the node that serves this call.
+    pub abandoned: CancellationToken,
 }
 
 impl RemoteFeed {
     /// Receives the next update of the remote shard. Cancel safe.
     pub async fn next(&mut self) -> Result<pb::FollowFrame, FeedError> {
-        let receive = self.link_ended.run_until_cancelled(self.frames.message());
+        let receive = self.abandoned.run_until_cancelled(self.frames.message());
+        let receive = self.link_ended.run_until_cancelled(receive);
         let received = self.liveness.unless_silent(receive).await;
         received
             .ok_or_else(|| FeedError::Silent(self.cluster.clone()))?
             .ok_or(FeedError::LinkEnded)?
+            .ok_or(FeedError::Abandoned)?
             .map_err(|status| FeedError::Failed(status.message().to_owned()))?
             .ok_or(FeedError::Closed)
     }

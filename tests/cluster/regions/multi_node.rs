@@ -110,6 +110,23 @@ async fn forwarded_calls_leave_a_frozen_node() {
     client.server_info().await.unwrap();
     println!("stalled for {:.1?}", started.elapsed());
     assert!(started.elapsed().as_secs() < 10);
+
+    // An overdue call of the cluster itself moves the link without taking it down.
+    frozen.unwrap().resume();
+    wait_for_output(&eu[0], "stream create events", "events").await;
+    let before = links(&us[0]).await.remove(0);
+    let frozen = eu
+        .nodes
+        .iter()
+        .find(|node| node.options.flags.contains(&before.address));
+    frozen.unwrap().pause();
+    wait_for_output(&us[0], "stream create copy --source eu:events", "eu:events").await;
+    let after = links(&us[0]).await.remove(0);
+    assert!(
+        !after.address.is_empty() && after.address != before.address,
+        "{after:?}"
+    );
+    assert_eq!(after.connects, before.connects);
 }
 
 /// Learned addresses must be persisted, because the configured node may be offline after a restart.

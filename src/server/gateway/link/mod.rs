@@ -8,6 +8,7 @@ mod dial;
 mod identity;
 mod lanes;
 mod set;
+mod stall;
 
 use std::error::Error;
 use std::fmt::Display;
@@ -112,6 +113,8 @@ struct Channels {
     mirrors: Channel,
     /// Cancelled when a health check of the remote node times out.
     silent: CancellationToken,
+    /// Cancelled when the link has moved to another remote node, because this one has stalled.
+    abandoned: CancellationToken,
 }
 
 struct State {
@@ -132,6 +135,8 @@ pub(super) struct Link {
     pub(super) ended: CancellationToken,
     /// Notified when a call fails to connect.
     broken: Notify,
+    /// Notified when the response to a call is overdue.
+    overdue: Notify,
     /// Notified when reconnecting may succeed, because the other cluster has just called this node, or because the
     /// links in the catalog have changed.
     retry_now: Notify,
@@ -159,6 +164,7 @@ impl Link {
             ended: CancellationToken::new(),
             retry_now: Notify::new(),
             broken: Notify::new(),
+            overdue: Notify::new(),
             lanes: Lanes::new(),
             calls: AtomicU64::new(0),
             feature_level: Mutex::default(),
@@ -262,15 +268,17 @@ impl Link {
         let liveness = Liveness::new(self.last_bulk.clone());
         let observer = liveness.clone();
         let observe = move |response: http::Response<tonic::body::Body>| response.map(|body| observer.observe(body));
-        let client = GatewayClient::new(self.channels()?.mirrors.map_response(observe));
+        let Channels { mirrors, abandoned, .. } = self.channels()?;
+        let client = GatewayClient::new(mirrors.map_response(observe));
         let mut client = client.max_decoding_message_size(MIRROR_MESSAGE_MAX);
-        let response = liveness.unless_silent(client.follow(request)).await;
+        let response = self.watch(liveness.unless_silent(client.follow(request))).await?;
         let response = response.ok_or_else(|| CallError::NotResponding(cluster.clone()))?;
         Ok(RemoteFeed {
             frames: response?.into_inner(),
             cluster,
             liveness,
             link_ended: self.ended.clone(),
+            abandoned,
         })
     }
 
@@ -398,18 +406,22 @@ impl Link {
                     state.learned = std::mem::take(&mut up.welcome.addresses);
                 }
             }
+            let mut is_overdue = false;
             for _ in 0..HEALTH_CHECK_INTERVAL.as_millis() / BUSY_CHECK_INTERVAL.as_millis() {
-                if tokio::time::timeout(BUSY_CHECK_INTERVAL, self.broken.notified())
-                    .await
-                    .is_ok()
-                {
-                    return ConnectError::Down(format!("{}: cannot open another connection", up.address));
+                tokio::select! {
+                    biased;
+                    () = self.broken.notified() => {
+                        return ConnectError::Down(format!("{}: cannot open another connection", up.address));
+                    }
+                    () = self.overdue.notified() => is_overdue = true,
+                    () = tokio::time::sleep(BUSY_CHECK_INTERVAL) => {}
                 }
-                if self.lanes.open_calls() > 0 {
+                if is_overdue || self.lanes.open_calls() > 0 {
                     break;
                 }
             }
-            if Instant::now() >= preferred_at
+            if !is_overdue
+                && Instant::now() >= preferred_at
                 && let Some(first) = self.addresses(links).into_iter().next()
                 && first != up.address
             {
@@ -421,10 +433,11 @@ impl Link {
                     continue;
                 }
             }
-            up.welcome = match self.hello(links, &mut up.hello, false, &up.channels.silent).await {
-                Ok(welcome) => welcome,
+            match self.check_node(links, &mut up, is_overdue).await {
+                Ok(true) => preferred_at = Instant::now() + PREFERRED_ADDRESS_DELAY,
+                Ok(false) => {}
                 Err(error) => return error,
-            };
+            }
             partitioned_checks = if up.welcome.partitioned {
                 partitioned_checks + 1
             } else {
@@ -493,6 +506,7 @@ impl Link {
                 narrow: connect_lazily(Lane::Narrow.stream_window(), Lane::Narrow.connection_window()),
                 mirrors: connect_lazily(MIRROR_WINDOW, MIRRORS_WINDOW),
                 silent,
+                abandoned: CancellationToken::new(),
             },
             welcome,
         })

@@ -14,7 +14,7 @@ use crate::base::Tasks;
 use crate::control::operations::LinkError;
 use crate::control::view::StreamView;
 use crate::error::CallError;
-use crate::liveness::RemoteFeed;
+use crate::liveness::{FeedError, RemoteFeed};
 use crate::local::LocalCluster;
 use crate::machine::Epochs;
 use crate::model::{Sequence, StreamId};
@@ -102,7 +102,7 @@ impl LinkSet {
         self.by_name.read().get(cluster).cloned()
     }
 
-    fn require(&self, cluster: &str) -> Result<Arc<Link>, CallError> {
+    pub fn require(&self, cluster: &str) -> Result<Arc<Link>, CallError> {
         self.get(cluster).ok_or_else(|| CallError::NoLink {
             own: self.local.cluster_name.clone(),
             cluster: cluster.to_owned(),
@@ -138,7 +138,12 @@ impl LinkSet {
     /// Starts streaming the messages and deletions of a shard in another cluster.
     pub async fn open_feed(&self, cluster: &str, mut request: pb::FollowRequest) -> Result<RemoteFeed, CallError> {
         request.feature_level = self.local.broker.view().feature_level();
-        self.require(cluster)?.follow(self.local.as_cluster(request)).await
+        let link = self.require(cluster)?;
+        let first = link.follow(self.local.as_cluster(request.clone())).await;
+        if !matches!(first, Err(CallError::Feed(FeedError::Abandoned))) {
+            return first;
+        }
+        link.follow(self.local.as_cluster(request)).await
     }
 
     /// Starts streaming a shard from another cluster, and returns only the first response.
