@@ -12,10 +12,12 @@ use crate::client::proto::{
 };
 use crate::client::{Client, ClientError};
 use crate::confirm::confirm;
+use crate::connect::{Connect, Globals};
 use crate::copy_progress;
 use crate::copy_progress::ProgressPrinter;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, FormatArg};
+use crate::stream::placement::describe_reduced_streams;
 use crate::units::{self, show_age_us, show_count, show_quantity, show_size};
 
 /// Interval between progress checks. Leadership transfers are faster than replica moves, so they are checked more
@@ -45,31 +47,37 @@ pub(super) struct DrainArgs {
     /// afterwards
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     within: Option<Duration>,
-    /// Do not ask for confirmation when only one node would keep replicas
+    /// Do not ask for confirmation when a stream would fall to one replica
     #[arg(long, short = 'y')]
     yes: bool,
     #[command(flatten)]
     format: FormatArg,
 }
 
-/// Returns whether draining `node` leaves one node that keeps replicas.
-async fn leaves_one_host(client: &Client, node: &Node) -> Result<bool, ClientError> {
+/// Describes the redundancy that draining `node` would remove, if the user must confirm that.
+async fn describe_risk(client: &Client, connect: (&Connect, &Globals), node: &Node) -> Result<Option<String>, Failure> {
     let is_host = |node: &Node| node.state() != NodeState::Draining;
-    Ok(is_host(node) && client.nodes(false).await?.into_iter().filter(is_host).count() == 2)
+    if !is_host(node) {
+        return Ok(None);
+    }
+    if client.nodes(false).await?.into_iter().filter(is_host).count() == 2 {
+        return Ok(Some("One node will have the only copy of every message.".to_owned()));
+    }
+    describe_reduced_streams(client, connect, node).await
 }
 
 impl DrainArgs {
-    pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
+    pub(super) async fn run(self, client: &Client, connect: (&Connect, &Globals)) -> Result<(), Failure> {
         let started = Instant::now();
         let node = find_member(client, &self.node).await?;
         let node = if self.leaders_only {
             client.drain_leaders(&node.name).await
         } else {
-            let question = format!(
-                "Drain {}? One node will have the only copy of every message.",
-                node.name
-            );
-            confirm(self.yes || !leaves_one_host(client, &node).await?, &question)?;
+            if !self.yes
+                && let Some(risk) = describe_risk(client, connect, &node).await?
+            {
+                confirm(false, &format!("Drain {}? {risk}", node.name))?;
+            }
             client.drain_node(&node.name).await
         };
         let node = node.map_err(drain_rejected)?;

@@ -11,6 +11,7 @@ use super::failure::{Exit, Failure};
 use super::output::{self, Format, FormatArg};
 use crate::client::Client;
 use crate::client::proto::{Node, NodeState};
+use crate::stream::placement::describe_reduced_streams;
 
 /// Drain and remove nodes; `mainstem cluster nodes` lists them
 #[derive(Debug, Args)]
@@ -106,7 +107,7 @@ impl NodeArgs {
         let client = self.connect.client(globals)?;
         match self.command {
             NodeCommand::Ls(args) => args.run(&client).await,
-            NodeCommand::Drain(args) => args.run(&client).await,
+            NodeCommand::Drain(args) => args.run(&client, (&self.connect, globals)).await,
             NodeCommand::Undrain { node, format } => {
                 let node = find_member(&client, &node).await?;
                 let node = client.undrain_node(&node.name).await?;
@@ -123,7 +124,13 @@ impl NodeArgs {
                 if node.state() == NodeState::Removed {
                     return print_result(&node, format, "was already removed");
                 }
-                confirm(yes, &removal_prompt(&node))?;
+                let mut prompt = removal_prompt(&node);
+                // The user confirms in any case, and a degraded cluster must not prevent the removal.
+                if !yes && let Ok(Some(risk)) = describe_reduced_streams(&client, (&self.connect, globals), &node).await
+                {
+                    prompt = format!("{prompt} {risk}");
+                }
+                confirm(yes, &prompt)?;
                 // Remove by ID, because another node may take the name while the prompt is open.
                 let id = format!("#{}", node.node_id);
                 let removed = client.remove_node(&id, force, accept_loss).await?;

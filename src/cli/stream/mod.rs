@@ -6,6 +6,7 @@ pub(super) mod json;
 pub(super) mod losses;
 pub(super) mod messages;
 mod newest;
+pub(crate) mod placement;
 mod progress;
 mod purge;
 mod recreate;
@@ -239,6 +240,7 @@ impl StreamArgs {
                     output::warning(warning);
                 }
                 warnings::about_sources(&client, &spec.sources).await;
+                placement::warn_if_limited(&client, &stream).await;
                 if format == Format::Json {
                     return output::json(&serde_json::json!({ "existed": existed, "stream": stream_json(&stream) }));
                 }
@@ -347,6 +349,10 @@ impl StreamArgs {
                     let name = &edit.spec.name;
                     confirm(false, &format!("Stream {name} will not receive {omitted}. Continue?"))?;
                 }
+                if !edit.yes && placement::edit_leaves_one_replica(&client, &edit.spec, &edit.paths).await? {
+                    let name = &edit.spec.name;
+                    confirm(false, &format!("Stream {name} will fall to one replica. Continue?"))?;
+                }
                 let denial = edit.new_denial(&client).await?;
                 if let Some((_, denial)) = &denial {
                     confirm(false, &format!("{denial}. This cannot be undone. Continue?"))?;
@@ -359,6 +365,9 @@ impl StreamArgs {
                 };
                 let stream = edit.apply(&client).await.map_err(flag_names::failure)?;
                 warnings::about_sources(&client, &edit.spec.sources).await;
+                if edit.moves_replicas() {
+                    placement::warn_if_limited(&client, &stream).await;
+                }
                 match edit.format {
                     Format::Json => output::json(&stream_json(&stream))?,
                     Format::Table => output::data(show::describe(&stream).as_bytes())?,

@@ -294,6 +294,22 @@ async fn zones_and_tags_are_honoured() {
         .await
         .unwrap_err();
     assert_eq!(refused.reason, "NOT_ENOUGH_NODES", "{refused}");
+
+    // The default number of replicas adapts to a placement, but not silently.
+    create_by(&server, "stream create two --placement zone=a,b").await;
+    for (line, code, words) in [
+        ("stream create two --placement zone=a,b", 0, "2 replicas instead of 3"),
+        ("node drain node-2", 2, "default/two"),
+        ("node remove node-2 --force", 2, "default/two"),
+        ("stream edit two --placement zone=a", 2, "one replica"),
+    ] {
+        let output = run(&server, line);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.code() == Some(code) && said.contains(words),
+            "{line}: {said}"
+        );
+    }
 }
 
 /// A node can join through any of several addresses, and is contacted at its advertised address.
