@@ -439,6 +439,7 @@ fn with_catalog_role(catalog: pb::ShardConfig, own: &pb::ShardConfig) -> pb::Sha
         epoch_number: catalog.epoch_number,
         awaits_consumers: catalog.awaits_consumers,
         skipped_min: catalog.skipped_min,
+        gap_count: catalog.gap_count,
         recovery_mark: catalog.recovery_mark,
         role_revision: catalog.role_revision,
         ..own.clone()

@@ -44,6 +44,7 @@ fn forced_promotion_outranks_repeated_recoveries() {
             assert!(is_later(Some(later), Some(earlier)), "{earlier:?} {later:?}");
             assert!(later.takeover_rank() > earlier.takeover_rank());
         }
+        assert_eq!(epoch.gap_count, last.gap_count + 1);
         last = epoch;
     }
 }

@@ -23,6 +23,7 @@ mod checks;
 mod consumer_histories;
 mod edits;
 mod expiry;
+mod gaps;
 mod holds;
 mod import;
 mod link;

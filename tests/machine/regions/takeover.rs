@@ -57,6 +57,16 @@ fn mirror_follows_new_writer_from_any_source() {
     );
 }
 
+#[test]
+fn fenced_copy_keeps_the_highest_gap_count() {
+    let with_gaps = |number, gap_count| writer(granted(number, number).map(|epoch| WriterEpoch { gap_count, ..epoch }));
+    for (own, theirs) in [(2, 1), (1, 2)] {
+        let announced = copy_state("", Some(&with_gaps(3, theirs)));
+        let fenced = on_remote_state(&with_gaps(2, own), "us", &announced, |_| true).unwrap();
+        assert_eq!(force_promotion(&fenced, 9).unwrap().epoch.unwrap().gap_count, 2);
+    }
+}
+
 /// The new writer was unreachable when the mirror learned of it.
 #[test]
 fn lagging_mirror_switches_to_writer_later() {

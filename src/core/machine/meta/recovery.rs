@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mainstem_protocol::feature::Feature;
 use mainstem_protocol::kv::BucketName;
 
 use super::commit::{Applied, Commit};
@@ -58,6 +59,7 @@ impl MetaMachine {
         let raises_tokens = !cluster.skipped.is_empty() && !has_gateways;
         let places = self.streams.iter().flat_map(|stream| &stream.shards);
         let mark = places.fold(time_us, |mark, place| mark.max(place.recovery_mark + 1));
+        let counts_gap = self.cluster.has(Feature::PromotionGap);
         let edited = BTreeSet::from_iter(&recover.edited_streams);
         for known in Vec::from_iter(self.streams.iter().cloned()) {
             let mut stream = pb::StreamRecord::clone(&known);
@@ -66,7 +68,7 @@ impl MetaMachine {
                 stream.rescued_revision = 0;
             }
             if stream.shards.iter().any(|place| recovered.contains(&place.group_id)) {
-                mark_recovered(&mut stream, &recovered, mark);
+                mark_recovered(&mut stream, &recovered, mark, counts_gap);
                 if raises_tokens {
                     raise_fencing_tokens(&mut stream, mark, time_us);
                 }
@@ -130,14 +132,14 @@ impl GroupTable {
 
 /// Marks the stream's shards in the `recovered` groups. A writer also begins an epoch, whereas any other copy just follows
 /// its origin again.
-fn mark_recovered(stream: &mut pb::StreamRecord, recovered: &BTreeSet<u64>, mark: u64) {
+fn mark_recovered(stream: &mut pb::StreamRecord, recovered: &BTreeSet<u64>, mark: u64, counts_gap: bool) {
     if stream.doomed {
         return;
     }
     stream.revision = stream.next_revision();
     let role = stream.copy.as_ref().map_or(CopyRole::Writer, pb::StreamCopy::role);
     if matches!(role, CopyRole::Writer | CopyRole::HandingOver) {
-        begin_epoch(stream, mark);
+        begin_epoch(stream, mark, counts_gap);
     }
     for place in &mut stream.shards {
         if recovered.contains(&place.group_id) {
@@ -148,7 +150,7 @@ fn mark_recovered(stream: &mut pb::StreamRecord, recovered: &BTreeSet<u64>, mark
 
 /// Begins an epoch that every promotion of another cluster outranks: a planned one is granted, and a forced one adds 2 to the
 /// number. Consecutive recoveries therefore share a number, and their rising marks order them.
-fn begin_epoch(stream: &mut pb::StreamRecord, mark: u64) {
+fn begin_epoch(stream: &mut pb::StreamRecord, mark: u64, counts_gap: bool) {
     let copy = stream.copy.get_or_insert_default();
     let last = copy.epoch.unwrap_or_default();
     let is_from_recovery = last.mark != 0 && stream.shards.iter().any(|place| place.recovery_mark == last.mark);
@@ -163,6 +165,7 @@ fn begin_epoch(stream: &mut pb::StreamRecord, mark: u64) {
         mark,
         last_forced: number,
         repeats,
+        gap_count: last.gap_count.saturating_add(u32::from(counts_gap)),
         ..last
     });
     stream.copy_revision = stream.revision;

@@ -27,6 +27,7 @@ const FIRST: EpochStart = EpochStart {
     mark: 0,
     start: 1,
     skipped: 0,
+    gap_count: 0,
 };
 
 impl Epochs {
@@ -78,7 +79,7 @@ impl Epochs {
     ///
     /// The epoch just before `floor`, the first retained sequence, is kept. A new mirror starts at `floor` and needs an
     /// epoch in common with this copy.
-    pub(super) fn begin(&mut self, mark: u64, floor: Sequence, tail: Sequence) {
+    pub(super) fn begin(&mut self, mark: u64, gap_count: u32, floor: Sequence, tail: Sequence) {
         if self.0.is_empty() {
             self.0.push(FIRST);
         }
@@ -86,6 +87,7 @@ impl Epochs {
             mark,
             start: tail.get(),
             skipped: 0,
+            gap_count,
         });
         let unneeded = self.0[1..].partition_point(|next| next.start < floor.get());
         let beyond = |count: usize| self.0.len().saturating_sub(count);
@@ -95,9 +97,25 @@ impl Epochs {
 
     /// Records that the first `count` sequences of the current epoch are unused.
     pub(super) fn skip(&mut self, count: u64) {
-        if let Some(newest) = self.0.last_mut() {
-            newest.skipped = count;
+        let Some((newest, earlier)) = self.0.split_last_mut() else {
+            return;
+        };
+        newest.skipped = count;
+        // A mirror may have copied only a part of the previous gap. The new gap includes the rest.
+        if let Some(previous) = earlier.last_mut()
+            && newest.gap_count > 0
+        {
+            previous.skipped = previous.skipped.min(newest.start.saturating_sub(previous.start));
         }
+    }
+
+    /// Returns the number of gaps that the stream has had since this copy's previous epoch, including that of the current one.
+    pub(super) fn new_gaps(&self) -> u32 {
+        let Some((newest, earlier)) = self.0.split_last() else {
+            return 0;
+        };
+        let known = earlier.iter().map(|epoch| epoch.gap_count).max();
+        newest.gap_count.saturating_sub(known.unwrap_or(0))
     }
 
     /// Returns the sequences that recoveries and forced promotions have left unused, in ascending order.
@@ -192,7 +210,7 @@ mod tests {
         let mut all = Epochs::default();
         starts
             .iter()
-            .for_each(|(mark, start)| all.begin(*mark, q(*start), q(*start)));
+            .for_each(|(mark, start)| all.begin(*mark, 0, q(*start), q(*start)));
         all
     }
 
@@ -235,7 +253,7 @@ mod tests {
     fn a_new_copy_can_follow_after_many_promotions() {
         for floor in [1, 20, 25] {
             let mut many = Epochs::default();
-            (1..=100).for_each(|mark| many.begin(mark, q(floor), q(floor.max(mark * 10))));
+            (1..=100).for_each(|mark| many.begin(mark, 0, q(floor), q(floor.max(mark * 10))));
             for tail in [q(floor), q(floor + 1)] {
                 assert!(many.below(tail).is_part_of(tail, &many), "from {floor} to {tail}");
             }

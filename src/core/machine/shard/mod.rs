@@ -104,6 +104,7 @@ impl ShardMachine {
         config.recovery_mark = 0;
         // The creation may be below level 7. Each later epoch arrives with an update.
         config.epoch_number = 0;
+        config.gap_count = 0;
         let mut machine = Self {
             group,
             revision: Revision::new(0),

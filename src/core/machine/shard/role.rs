@@ -74,6 +74,9 @@ impl ShardMachine {
         if !Feature::ConsumerSets.is_active(level) {
             config.epoch_number = 0;
         }
+        if !Feature::PromotionGap.is_active(level) {
+            config.gap_count = 0;
+        }
         let old = std::mem::replace(&mut self.config, config);
         self.configure_confirmation();
         let epoch = self.begin_epoch(level, old.follows);

@@ -55,6 +55,7 @@ const FIRST_EPOCH: WriterEpoch = WriterEpoch {
     last_forced: 0,
     fenced_from_us: 0,
     repeats: 0,
+    gap_count: 0,
 };
 
 /// The reason why this cluster's role for a stream, such as writer or mirror, does not allow an operation.
@@ -160,7 +161,10 @@ pub fn on_remote_state(
     }
     let (writer, phase) = (announced_writer(cluster, theirs), Phase::of(own));
     // This cluster may have been recovered after the other one's promotion. The new writer then learns of its tokens from it.
-    let epoch = with_tokens_from(theirs.epoch, epoch_of(own.epoch).fenced_from_us);
+    let mut epoch = with_tokens_from(theirs.epoch, epoch_of(own.epoch).fenced_from_us);
+    if let Some(epoch) = &mut epoch {
+        epoch.gap_count = epoch.gap_count.max(epoch_of(own.epoch).gap_count);
+    }
     let following = |cluster: &str| {
         let next = StreamCopy {
             cluster: cluster.to_owned(),

@@ -22,6 +22,7 @@ pub(crate) fn config_of(stream: &StreamView, place: &ShardPlace) -> pb::ShardCon
         follows: !accepts_publishes(stream.copy.as_ref()),
         epoch_mark: epoch_mark(stream.copy.as_ref()),
         epoch_number: epoch.map_or(0, |epoch| epoch.number),
+        gap_count: epoch.map_or(0, |epoch| epoch.gap_count),
         skipped_min: if skips_sequences { SKIPPED_MIN } else { 0 },
         recovery_mark: place.recovery_mark,
         role_revision: if place.recovery_mark == 0 {

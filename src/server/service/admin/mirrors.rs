@@ -315,6 +315,7 @@ impl MirrorHandler {
                     if let Some(epoch) = &mut copy.epoch {
                         epoch.number += skipped;
                         epoch.last_forced = epoch.number;
+                        epoch.gap_count = epoch.gap_count.saturating_add(u32::from(leaves_gap));
                     }
                     if leaves_gap {
                         copy.gap_mark = token;

@@ -7,6 +7,8 @@ mod applier;
 mod promotion;
 pub(super) mod state;
 
+use mainstem_protocol::feature::Feature;
+
 use super::ShardMachine;
 use super::epochs::Epochs;
 use crate::machine::migrate::FrozenRule;
@@ -42,7 +44,13 @@ impl ShardMachine {
         if !self.config.follows || self.config.closed || mirror.revision != self.revision.get() {
             return Ok(MirrorOutcome::Rejected(MirrorRejection::OtherSettings));
         }
-        let epochs = Epochs::of(mirror.epochs.clone());
+        let mut epochs = mirror.epochs.clone();
+        if !Feature::PromotionGap.is_active(level) {
+            for epoch in &mut epochs {
+                epoch.gap_count = 0;
+            }
+        }
+        let epochs = Epochs::of(epochs);
         if let Some(rejection) = self.mirror.check(self.store.tail(), mirror, &epochs) {
             return Ok(MirrorOutcome::Rejected(rejection));
         }

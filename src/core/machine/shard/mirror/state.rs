@@ -54,12 +54,12 @@ impl MirrorState {
             return;
         }
         if mark != 0 && self.epochs.end(mark).is_none() {
-            self.epochs.begin(mark, store.floor(), store.tail());
+            self.epochs.begin(mark, config.gap_count, store.floor(), store.tail());
         } else if did_follow {
             // A rescue of the catalog lost the failover that ended the configured epoch. Start an epoch with a new ID,
             // so that new messages cannot be mistaken for those that the other cluster wrote.
             let own = xxh3_64_with_seed(&newest.to_le_bytes(), revision.get()).max(1);
-            self.epochs.begin(own, store.floor(), store.tail());
+            self.epochs.begin(own, config.gap_count, store.floor(), store.tail());
         }
     }
 

@@ -231,7 +231,7 @@ pub(super) async fn exchange(
             None => vec![EpochStart {
                 mark,
                 start: 1,
-                skipped: 0,
+                ..EpochStart::default()
             }],
         },
     });
@@ -265,7 +265,7 @@ impl History {
             epochs.push(EpochStart {
                 mark,
                 start,
-                skipped: 0,
+                ..EpochStart::default()
             });
         }
         epochs.split_off(epochs.len().saturating_sub(EPOCHS_MAX))
