@@ -3,6 +3,9 @@
 use mainstem::model::Sequence;
 use mainstem_core::wire::internal::v1 as pb;
 
+use super::backup::Backup;
+use super::workload::Kind;
+use super::world::view_of;
 use crate::support::copies::{Copy, retry};
 
 /// Long enough to be stored as two batches.
@@ -65,5 +68,28 @@ fn third_region_skips_the_part_of_a_gap_that_it_has_not_copied() {
         let expected = 2 * (SKIPPED_MIN + 2)..=2 * (SKIPPED_MIN + 3);
         assert!(expected.contains(&tail), "{tail} after {batches} batches");
         assert_eq!(ap.machine.epochs().unused_in(1..tail), tail - 1 - ap.machine.messages());
+    }
+}
+
+#[test]
+fn restored_shard_and_its_mirror_keep_the_gaps() {
+    let stream = view_of(Kind::Growing.spec());
+    let (_, mut us) = diverged();
+    take_over(&mut us, 2);
+    let mut backup = Backup::default();
+    backup.run(&us, &stream);
+    let (mut restored, mut mirror) = (new_mirror(), new_mirror());
+    // An interrupted restore is repeated.
+    backup.restore(&mut restored, &stream);
+    backup.restore(&mut restored, &stream);
+    restored.configure(pb::ShardConfig::default());
+    for batches in [1, usize::MAX] {
+        copy_batches(&mut mirror, &restored, batches);
+    }
+    for copy in [&restored, &mirror] {
+        let (epochs, tail) = (copy.machine.epochs(), copy.machine.tail());
+        assert_eq!((tail, epochs.newest()), (us.machine.tail(), 0));
+        assert!(epochs.gaps().eq(us.machine.epochs().gaps()));
+        assert_eq!(epochs.before_gaps(tail).get(), SKIPPED_MIN + 3);
     }
 }

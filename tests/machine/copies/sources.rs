@@ -142,7 +142,9 @@ impl Destination {
         let upto = destination
             .position(ancestor.stream, ancestor.epoch_mark)
             .min(ancestor.tail);
-        destination.store(key_of(view.id, 0), (0, upto), Default::default());
+        for (mark, end) in restored.machine.epochs().restored_ends() {
+            destination.store(key_of(view.id, mark), (0, upto.min(end)), Default::default());
+        }
         destination.check_rest(view.id, &restored, required);
     }
 }

@@ -19,7 +19,7 @@ const EPOCHS_MAX: usize = 1_024;
 /// unique ID, its `mark`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Epochs(
-    /// Empty if the stream has never failed over to another cluster.
+    /// Empty if the stream has never failed over to another cluster, and was not restored with a gap.
     Vec<EpochStart>,
 );
 
@@ -34,6 +34,38 @@ impl Epochs {
     /// Creates the list from its stored form.
     pub fn of(stored: Vec<EpochStart>) -> Self {
         Self(stored)
+    }
+
+    /// Returns the epochs of a shard that is restored up to `tail`, with the gaps of the untrusted `exported` epochs.
+    ///
+    /// Each gap begins an epoch. A restored stream has never failed over, so the last epoch has the mark 0.
+    pub fn restored(exported: &[EpochStart], tail: u64) -> Self {
+        let (mut epochs, mut end, mut mark) = (Vec::new(), tail, FIRST.mark);
+        let gaps = exported.iter().rev().filter(|epoch| epoch.skipped > 0);
+        for gap in gaps.take(EPOCHS_MAX - 1) {
+            if (FIRST.start..end).contains(&gap.start) {
+                epochs.push(EpochStart {
+                    mark,
+                    start: gap.start,
+                    skipped: gap.skipped.min(end - gap.start),
+                    gap_count: 0,
+                });
+                (end, mark) = (gap.start, u64::MAX - gap.start);
+            }
+        }
+        if !epochs.is_empty() {
+            epochs.push(EpochStart { mark, ..FIRST });
+        }
+        epochs.reverse();
+        Self(epochs)
+    }
+
+    /// Returns the mark and the exclusive end of each epoch that a [restore](Self::restored) can have created.
+    pub fn restored_ends(&self) -> Vec<(u64, u64)> {
+        let last = self.0.iter().position(|epoch| epoch.mark == FIRST.mark).unwrap_or(0);
+        let earlier = self.0.array_windows::<2>().take(last);
+        let earlier = earlier.map(|[epoch, next]| (epoch.mark, next.start));
+        earlier.chain([(FIRST.mark, u64::MAX)]).collect()
     }
 
     /// Returns the list as it is stored, which is empty if the stream has never failed over.
@@ -237,6 +269,22 @@ mod tests {
             "the reader has read past the end of the abandoned epoch"
         );
         assert!(forced.continues(q(700), 7) && !forced.continues(q(5), 8));
+    }
+
+    #[test]
+    fn restore_keeps_only_ordered_gaps_below_the_tail() {
+        let exported = [(0, 5), (3, 10), (8, 4), (15, 0), (20, u64::MAX), (40, 5)];
+        let exported = exported.map(|(start, skipped)| EpochStart {
+            start,
+            skipped,
+            ..FIRST
+        });
+        let restored = Epochs::restored(&exported, 30);
+        assert_eq!(Vec::from_iter(restored.gaps()), [3..8, 8..12, 20..30]);
+        assert_eq!(restored.newest(), 0);
+        let ends = restored.restored_ends().into_iter().map(|(_, end)| end);
+        assert_eq!(Vec::from_iter(ends), [3, 8, 20, u64::MAX]);
+        assert_eq!(Epochs::restored(&exported, 3), Epochs::default());
     }
 
     #[test]

@@ -37,6 +37,7 @@ pub(crate) fn exported_state(record: &pb::ShardRecord) -> pb::PieceState {
     pb::PieceState {
         expired_marker: record.expired_marker,
         epoch_mark: Some(epoch_mark_at(&record.epochs, record.tail)),
+        epochs: record.epochs.clone(),
         gathered: record.sources.clone(),
         gathered_at: record.tail,
         ..pb::PieceState::default()

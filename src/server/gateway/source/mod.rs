@@ -397,7 +397,8 @@ impl Sources {
         let accesses = self.local.broker.shards_of(&task.stream, &[])?;
         let (mut epochs, ancestor) = self.source_history(task, id, shard).await?;
         if let Some(ancestor) = ancestor {
-            self.inherit_positions(task, id, shard, &accesses, ancestor).await?;
+            self.inherit_positions(task, id, shard, &accesses, (ancestor, &epochs))
+                .await?;
         }
         loop {
             let mut unread = None;

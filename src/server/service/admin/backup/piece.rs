@@ -12,6 +12,7 @@ use crate::base::reason;
 use crate::broker::mirror::stored_count;
 use crate::broker::publish::instructions::for_stored_batch;
 use crate::control::view::StreamView;
+use crate::machine::Epochs;
 use crate::machine::shard::{is_valid_id_page, select_ids};
 use crate::model::batch::{BatchError, BatchView};
 use crate::model::limits::ENTRY_BYTES_MAX;
@@ -357,6 +358,8 @@ impl<'a> Planner<'a> {
             self.tail = self.tail.max(state.floor);
         }
         self.push(pb::Mirror {
+            // Every entry replaces the epochs, and the state is the last entry of a restore.
+            epochs: Epochs::restored(&state.epochs, self.tail).stored().to_vec(),
             floor: state.floor.min(self.tail),
             is_empty: state.is_empty,
             gathered: state.gathered,

@@ -122,6 +122,9 @@ impl Recovery {
             // These positions cover messages that were still local, so the sources must supply those again.
             state.gathered.clear();
         }
+        if !self.epochs.is_empty() {
+            state.epochs.clone_from(&self.epochs);
+        }
         pb::PieceState {
             floor: self.floor,
             gathered_at: tail,
