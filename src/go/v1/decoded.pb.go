@@ -425,7 +425,7 @@ func (x *TailRequest) GetWatch() *ReadWatch {
 	return nil
 }
 
-// The first response has no messages. After 5 s without a response, the server sends one with only `cursor` as a heartbeat.
+// The first response has no messages. After 4 s without a response, the server sends one with only `cursor` as a heartbeat.
 type TailResponse struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache

@@ -2006,7 +2006,7 @@ type ReadSessionResponse_CaughtUp struct {
 }
 
 type ReadSessionResponse_Heartbeat struct {
-	// Sent after 5 s without another frame. Except for local reads, the server queries the leaders for the tails. If
+	// Sent after 4 s without another frame. Except for local reads, the server queries the leaders for the tails. If
 	// that fails twice in a row and the cluster has other nodes, `go_away` follows.
 	Heartbeat *Heartbeat `protobuf:"bytes,4,opt,name=heartbeat,proto3,oneof"`
 }

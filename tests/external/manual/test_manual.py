@@ -246,6 +246,7 @@ def test_examples_run(page: str, terminal: Terminal) -> None:
     commands += [marker for marker in MARKER.findall((ROOT / page).read_text()) if marker.startswith("dev")]
     assert len(commands) <= 1, "a page can start only one server"
     address = terminal.start_dev(shlex.split(commands[0], comments=True) if commands else ["dev"])
+    shutil.copy(ROOT / "proto/service-config.json", terminal.home)
 
     for block in examples:
         if block in servers:
