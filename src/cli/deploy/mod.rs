@@ -243,6 +243,28 @@ impl Generator {
         )
     }
 
+    /// Describes how to start the new nodes in place, or `example` if no node is new.
+    fn start_commands(&self, updates: &[Update<'_>], example: &Node) -> String {
+        let command = |node: &Node| {
+            let config = self.directory.path.join(node_dir(&node.name)).join(CONFIG_FILE);
+            format!(
+                "\n  mainstem server --config {}",
+                output::shell_word(&config.to_string_lossy())
+            )
+        };
+        let new_nodes: String = updates
+            .iter()
+            .filter(|update| !self.previous.contains_key(&update.node.name))
+            .map(|update| command(update.node))
+            .collect();
+        let start = if new_nodes.is_empty() {
+            format!("To start a node:{}", command(example))
+        } else {
+            format!("Start the new nodes:{new_nodes}")
+        };
+        format!("\nThe nodes run in place, and reload on SIGHUP. {start}")
+    }
+
     fn report(&self, updates: &[Update<'_>], contexts: &BTreeMap<&str, String>) -> Result<(), Failure> {
         let path = |file: PathBuf| output::shell_word(&self.directory.path.join(file).to_string_lossy());
         for update in updates {
@@ -254,10 +276,7 @@ impl Generator {
         }
         if let Some(update) = updates.iter().find(|update| !update.files.is_empty()) {
             output::line(if update.node.address.is_loopback() {
-                format!(
-                    "\nThe nodes run in place, and reload on SIGHUP. To start a node:\n  mainstem server --config {}",
-                    path(node_dir(&update.node.name).join(CONFIG_FILE))
-                )
+                self.start_commands(updates, update.node)
             } else {
                 format!(
                     "\nOn each machine, install the copied files, and start, reload or restart the service:\n  \
@@ -300,9 +319,13 @@ impl Generator {
             ))?;
         }
         output::line("\nTo check the result:")?;
-        for name in contexts.values() {
+        for Region { name, nodes, .. } in &self.deployment.regions {
+            let Some(context) = contexts.get(name.as_str()) else {
+                continue;
+            };
             output::line(format!(
-                "  mainstem --context {name} cluster health --exit-when-healthy"
+                "  mainstem --context {context} cluster health --exit-when-healthy --nodes {}",
+                nodes.len()
             ))?;
         }
         if let Some(expiry) = updates.iter().filter_map(|update| update.expiry).min() {
@@ -326,8 +349,9 @@ impl Generator {
         }
         for name in self.previous.keys().filter(|name| !self.current.contains_key(*name)) {
             output::warning(format!(
-                "node {name} is no longer in the file, but stays in its cluster; run `mainstem node drain {name}` and \
-                 `mainstem node remove {name}`, and then delete {}",
+                "node {name} is no longer in the file, and this command does not remove nodes. If it is still in its \
+                 cluster, run `mainstem node drain {name}` and `mainstem node remove {name}`. Then delete {}, which \
+                 ends this warning",
                 path(node_dir(name))
             ));
         }

@@ -104,7 +104,11 @@ fn later_runs_keep_secrets_and_list_the_changes() {
     home.deploy(
         format!("{EU}standby = []\n{US}"),
         0,
-        &["its link to eu keeps", "node eu0 is no longer"],
+        &[
+            "its link to eu keeps",
+            "node eu0 is no longer",
+            "If it is still in its cluster",
+        ],
     );
     assert!(!home.read("shop/nodes/us1/mainstem.toml").contains("protect="));
     assert!(home.read("shop/nodes/eu1/mainstem.toml").contains("protect=*/*"));
@@ -115,6 +119,20 @@ fn later_runs_keep_secrets_and_list_the_changes() {
     );
     assert!(home.path("shop/nodes/us1/token").exists());
     assert_eq!(secrets.map(|file| home.read(file)), original);
+}
+
+#[test]
+fn next_steps_include_an_added_node() {
+    let home = Workstation::new();
+    home.deploy("[regions.eu]\nnodes = ['localhost:7411']", 0, &[]);
+    home.deploy(
+        "[regions.eu]\nnodes = ['localhost:7411', 'localhost:7421']",
+        0,
+        &[
+            "new nodes:\n  mainstem server --config shop/nodes/localhost-7421/mainstem.toml",
+            "--exit-when-healthy --nodes 2",
+        ],
+    );
 }
 
 #[test]
