@@ -17,6 +17,7 @@ pub(super) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
     if !can_ask() {
         return Err(
             Failure::usage(format!("not confirmed, nothing was changed: {question}"))
+                .with_server()
                 .hint("pass --yes to confirm, or run the command in a terminal"),
         );
     }

@@ -267,6 +267,16 @@ impl Connect {
         IS_DEV_TARGET.get() == Some(&true) && !FIRST_CLIENT.get().is_some_and(Client::has_reached_a_server)
     }
 
+    /// Returns the addresses that the command uses, if it uses any. It sends no request.
+    pub(super) fn describe_server() -> Option<String> {
+        let target = TARGET.get()?;
+        let addresses = target.config(env).ok()?.0.addresses.join(", ");
+        Some(match &target.cluster {
+            Some(cluster) => format!("{addresses}, which forwards to cluster {cluster}"),
+            None => addresses,
+        })
+    }
+
     /// Names the cluster that the command uses, if it uses one. Blocks for a request to that cluster.
     pub(super) fn describe_target() -> Option<String> {
         let target = TARGET.get()?;

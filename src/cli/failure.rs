@@ -41,6 +41,9 @@ const DENIALS: [&str; 4] = [
     reason::TOKEN_EXPIRED,
 ];
 
+/// The reasons that the address of another cluster, or of another port, can cause.
+const WRONG_SERVER_REASONS: [&str; 3] = ["STREAM_NOT_FOUND", "NO_STREAM_FOR_SUBJECT", "UNIMPLEMENTED"];
+
 /// The error of a failed command.
 #[derive(Debug)]
 pub struct Failure {
@@ -59,6 +62,8 @@ pub struct Failure {
     code: Option<u8>,
     /// Suppresses the error. Set if the output pipe was closed by its reader.
     quiet: bool,
+    /// Whether to print the server's address, because the user may have selected the wrong one.
+    names_server: bool,
 }
 
 impl Failure {
@@ -72,6 +77,7 @@ impl Failure {
             reason: None,
             code: None,
             quiet: false,
+            names_server: false,
         }
     }
 
@@ -109,6 +115,12 @@ impl Failure {
         self
     }
 
+    /// Prints the server's address with the failure.
+    pub(crate) fn with_server(mut self) -> Self {
+        self.names_server = true;
+        self
+    }
+
     /// Adds a prefix to the message.
     pub fn context(mut self, what: impl std::fmt::Display) -> Self {
         self.message = format!("{what}: {}", self.message);
@@ -129,6 +141,11 @@ impl Failure {
         let mut err = io::stderr().lock();
         // If standard error is closed too, there is nowhere to report that.
         let _ = writeln!(err, "error: {}", crate::output::printable_lines(&redact(&self.message)));
+        if self.names_server
+            && let Some(server) = crate::connect::Connect::describe_server()
+        {
+            let _ = writeln!(err, "  server: {}", crate::output::printable_lines(&redact(&server)));
+        }
         if !self.outcome.is_empty() {
             let _ = writeln!(err, "  outcome: {}", self.outcome);
         }
@@ -166,6 +183,7 @@ impl From<ClientError> for Failure {
             outcome: outcome.into(),
             hint: tls.and_then(tls_hint).or_else(|| hint(&e)),
             message: e.to_string(),
+            names_server: WRONG_SERVER_REASONS.contains(&e.reason.as_str()),
             reason: Some(e.reason.into()),
             code: None,
             quiet: false,

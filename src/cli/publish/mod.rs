@@ -269,7 +269,7 @@ impl PubArgs {
                 None => format!("`mainstem stream create {prefix} --subjects '{prefix}.>'` creates a stream for it"),
             };
             let hint = access::hidden_streams_note(client).await.unwrap_or(hint);
-            let mut failure = Failure::new(Exit::NotFound, message).hint(hint);
+            let mut failure = Failure::new(Exit::NotFound, message).with_server().hint(hint);
             failure.outcome = "nothing was changed".into();
             return Err(failure);
         };
