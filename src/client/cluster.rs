@@ -196,7 +196,9 @@ impl Client {
 
     async fn report_page(&self, request: &v1::GetReportRequest) -> Result<v1::GetReportResponse, ClientError> {
         let call = async |c| cluster(c).get_report(self.request(request.clone())).await;
-        self.connection.call(Idempotency::Safe, call).await
+        let report = self.connection.call(Idempotency::Safe, call).await?;
+        self.connection.apply_report(&report);
+        Ok(report)
     }
 
     /// Subscribes to cluster events. The server polls for changes every `interval_us` microseconds (default: one

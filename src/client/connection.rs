@@ -5,6 +5,7 @@
 //! stream, requests for that stream go to the leader for as long as it is reachable.
 
 mod call;
+mod catalog_problem;
 mod certificates;
 mod channel;
 mod identity;
@@ -409,14 +410,6 @@ impl Connection {
                 self.discovery.lock().catalog_problem = info.catalog_problem;
             }
         }
-    }
-
-    pub(crate) fn catalog_problem(&self) -> Option<String> {
-        Some(self.discovery.lock().catalog_problem.clone()).filter(|problem| !problem.is_empty())
-    }
-
-    pub(crate) fn clear_catalog_problem(&self) {
-        self.discovery.lock().catalog_problem.clear();
     }
 
     /// Replaces the list of advertised nodes.

@@ -11,7 +11,9 @@ use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, FormatArg};
 use crate::{access, units};
 
-/// Hints for an unhealthy cluster, for mirror problems, for overdue backups, and for a cluster that does not respond.
+/// Hints for too few nodes, an unhealthy cluster, mirror problems, overdue backups, and an unreachable cluster.
+const HINT_NODES: &str =
+    "`mainstem cluster nodes` lists the nodes; the log of a missing node says why it has not joined";
 const HINT_REPORT: &str = "`mainstem cluster report --problems` shows the affected shards";
 const HINT_MIRRORS: &str = "`mainstem mirror ls` shows the affected streams; --ignore-mirrors checks only this cluster";
 const HINT_BACKUPS: &str = "`mainstem backup ls` shows the last run of each backup; --ignore-backups skips this check";
@@ -60,7 +62,9 @@ fn is_about_mirrors(problem: &Problem) -> bool {
 
 fn hint(problems: &[Problem]) -> &'static str {
     let is_about_cluster = |problem: &Problem| !is_about_mirrors(problem) && !is_about_backups(problem);
-    if problems.is_empty() || problems.iter().any(is_about_cluster) {
+    if problems.is_empty() {
+        HINT_NODES
+    } else if problems.iter().any(is_about_cluster) {
         HINT_REPORT
     } else if problems.iter().any(is_about_mirrors) {
         HINT_MIRRORS
@@ -151,7 +155,16 @@ impl HealthArgs {
         let healthy = report.problems.is_empty() && enough && !is_forming;
         let text = match self.format.format {
             Format::Json => format!("{}\n", output::json_text(&json::health_json(report, healthy))),
-            Format::Table => show::health(report, healthy),
+            Format::Table => {
+                let unmet = match self.nodes {
+                    Some(nodes) if !enough => {
+                        format!("\n! --nodes requires {nodes} online nodes, and the cluster has {live}\n")
+                    }
+                    _ if is_forming => format!("\n! the catalog does not have {VOTERS_MIN} voters yet\n"),
+                    _ => String::new(),
+                };
+                format!("{}{unmet}", show::health(report, healthy))
+            }
         };
         (healthy, text)
     }

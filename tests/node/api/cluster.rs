@@ -351,6 +351,8 @@ async fn command_line_shows_cluster() {
         "cluster health --exit-when-healthy --nodes 2 --within 1s --interval 100ms",
     );
     assert!(stderr.contains("not healthy"), "{stderr}");
+    let out = String::from_utf8(run(&node, "cluster health --nodes 2").stdout).unwrap();
+    assert!(out.contains("! --nodes requires 2 online nodes"), "{out}");
 }
 
 /// An alarm alone makes the cluster unhealthy.
