@@ -231,7 +231,11 @@ class Consumer(Live, Generic[D]):
             if not message.is_settled:
                 await ack(message)
 
-        return Subscription(self._connection, self, handle, on_error, concurrency)
+        def describe(message: D) -> str:
+            position = f"shard {message.shard}, sequence {message.sequence}"
+            return f" (consumer {self.name}, {position}, attempt {message.attempt})"
+
+        return Subscription(self._connection, self, handle, on_error, concurrency, describe)
 
     def process_span(self, message: Message) -> AbstractContextManager[None]:
         """Returns a context manager that runs its block in a `process` span, as `subscribe` runs a handler.

@@ -47,12 +47,14 @@ class Subscription(Live):
         handle: Callable[[Any], Awaitable[None]],
         on_error: ErrorHandler | None,
         concurrency: int = 1,
+        describe: Callable[[Any], str] = lambda _: "",
     ) -> None:
         if concurrency < 1:
             raise invalid(f"concurrency must be at least 1, and is {concurrency}")
         self._source = source
         self._handle = handle
         self._on_error = on_error
+        self._describe = describe
         self._failure: Exception | None = None
         self._workers = [keep(asyncio.create_task(self._work())) for _ in range(concurrency)]
         connection.subscriptions.add(self)
@@ -79,11 +81,11 @@ class Subscription(Live):
             try:
                 await self._handle(message)
             except Exception as error:
-                await self._report(error)
+                await self._report(error, self._describe(message))
 
-    async def _report(self, error: Exception) -> None:
+    async def _report(self, error: Exception, detail: str = "") -> None:
         if self._on_error is None:
-            _log.error("error in a subscription to %s", self._source.stream, exc_info=error)
+            _log.error("error in a subscription to %s%s", self._source.stream, detail, exc_info=error)
             return
         try:
             await invoke(self._on_error, error)

@@ -147,3 +147,8 @@ def test_a_state_callback_that_cannot_run_is_logged(server, caplog):
     with Client(server.address, on_state_change=generator) as client:
         client.info()
     until(lambda: "generator" in caplog.text)
+
+
+def test_the_log_names_the_message_of_a_failed_handler(client, job, caplog):
+    with client.consumer(job, "c").subscribe(cancelled_future):
+        until(lambda: f"{job} (consumer c, shard 0, sequence 1, attempt 1)" in caplog.text)
