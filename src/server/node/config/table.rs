@@ -182,7 +182,8 @@ settings! {
     cluster.name: String, "cluster-name", "MAINSTEM_CLUSTER_NAME", None,
         "Cluster name; `--cluster` is an alias. Nodes with a different cluster name cannot join.";
     cluster.bootstrap: bool, "bootstrap", "MAINSTEM_BOOTSTRAP", None,
-        "Create a new cluster with this node as its first member.\n\n\
+        "Create a new cluster with this node as its first member. If all nodes have this flag and the same --join \
+         list, exactly one of them creates it.\n\n\
          With --join, the cluster is created only if this node is listed there and every listed node confirms that \
          no cluster exists. Both flags can then stay in a unit file, and a node that lost its disk does not create \
          a second cluster. Has no effect if the data directory already belongs to a cluster.";
