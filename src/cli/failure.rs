@@ -237,6 +237,9 @@ fn hint(e: &ClientError) -> Option<String> {
             "check that the nodes are running and reachable, or select others with --server ADDRESS or `mainstem \
              context use NAME`"
         }
+        reason::STOPPING if e.message.contains("permanently removed") => {
+            "select a current node with --server ADDRESS, and remove this address from your context or MAINSTEM_SERVER"
+        }
         "STREAM_NOT_FOUND" => {
             "`mainstem stream ls --removed` lists the streams, including removed ones that `mainstem stream undelete \
              NAME` can restore; `mainstem stream create NAME` creates a stream"

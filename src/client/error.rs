@@ -321,6 +321,9 @@ impl ClientError {
             Some(source) if !status.message().contains(&source.to_string()) => {
                 format!("{}: {}", status.message(), root_cause(source))
             }
+            None if code == Code::Unimplemented && status.message().is_empty() => {
+                "the server does not implement this call".to_owned()
+            }
             Some(_) | None => status.message().to_owned(),
         };
         let base = ClientError::local(code, "", message).with_retry(RetryClass::of_code(code));
@@ -519,5 +522,11 @@ mod tests {
         assert_eq!(of(Code::Aborted), RetryClass::MayHaveHappened);
         assert_eq!(of(Code::Unimplemented), RetryClass::CannotWork);
         assert_eq!(of(Code::NotFound), RetryClass::CannotWork);
+    }
+
+    #[test]
+    fn unimplemented_call_has_a_message() {
+        let error = ClientError::from(Status::unimplemented(""));
+        assert_eq!(error.message, "the server does not implement this call");
     }
 }

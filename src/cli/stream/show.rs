@@ -73,6 +73,16 @@ pub(super) fn total(stream: &Stream) -> (u64, u64) {
     )
 }
 
+/// Formats the number of messages and their size. Returns `None` if no replica of any shard is reachable.
+fn show_total(stream: &Stream) -> Option<(String, String)> {
+    let is_unreachable = |shard: &Shard| shard.leader_node.is_none() && shard.message_ids.is_none();
+    if stream.state() == StreamState::Active && stream.shards.iter().all(is_unreachable) {
+        return None;
+    }
+    let (messages, bytes) = total(stream);
+    Some((show_count(messages), show_size(bytes)))
+}
+
 pub(super) fn list(streams: &[Stream], roles: &Roles) -> Table {
     let mut table = output::table(&[
         "name",
@@ -87,15 +97,15 @@ pub(super) fn list(streams: &[Stream], roles: &Roles) -> Table {
     ]);
     for stream in streams {
         let spec = stream.spec.clone().unwrap_or_default();
-        let (messages, bytes) = total(stream);
+        let (messages, size) = show_total(stream).unwrap_or_default();
         let last = stream.shards.iter().filter_map(|s| s.last_time_us).max();
         table.add_row([
             spec.name,
             spec.subjects.join(", "),
             spec.shards.to_string(),
             spec.replicas.to_string(),
-            show_count(messages),
-            show_size(bytes),
+            messages,
+            size,
             last.map(show_time_us).unwrap_or_default(),
             show_time_us(stream.created_us),
             whole_state(stream, roles),
@@ -328,4 +338,19 @@ pub(crate) fn durability(spec: &crate::client::proto::StreamSpec, is_lowered: bo
         format!("mirrored to {}", spec.standby)
     };
     spec.is_mirrored().then_some(("durability", text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn totals_of_an_unreachable_stream_are_unknown() {
+        let mut stream = Stream::default();
+        stream.set_state(StreamState::Active);
+        stream.shards.push(Shard::default());
+        assert_eq!(show_total(&stream), None);
+        stream.shards[0].message_ids = Some(0);
+        assert_eq!(show_total(&stream), Some(("0".to_owned(), "0 B".to_owned())));
+    }
 }

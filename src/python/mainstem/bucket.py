@@ -8,6 +8,7 @@ import math
 import re
 import time
 import uuid
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Literal, TypedDict
@@ -20,6 +21,7 @@ from mainstem.errors import (
     MainstemError,
     MessageNotFound,
     Retry,
+    StreamNotFound,
     Truncated,
     closed,
     invalid,
@@ -177,6 +179,16 @@ class Bucket:
             raise invalid(f"{keys!r} is neither a key nor a pattern such as 'shop.*' or '>'")
         return self._prefix + keys
 
+    @contextlib.contextmanager
+    def _naming_bucket(self) -> Iterator[None]:
+        """Makes the error of a missing stream name the bucket."""
+        try:
+            yield
+        except StreamNotFound as error:
+            error.message = error.message.replace(f'no stream "{self.stream}"', f'no bucket "{self.name}"')
+            error.args = (error.message,)
+            raise
+
     def _entry(self, message: StoredMessage) -> Entry:
         is_marker = _OPERATION in message.headers or _MARKER_REASON in message.headers
         key = message.subject.removeprefix(self._prefix)
@@ -186,7 +198,8 @@ class Bucket:
 
     async def last_entry(self, key: str, *, from_writer: bool = False) -> Entry | None:
         """Returns the latest revision of a key, which may be a deletion."""
-        message = await self._client.get_last(self.stream, self._subject(key), from_writer=from_writer)
+        with self._naming_bucket():
+            message = await self._client.get_last(self.stream, self._subject(key), from_writer=from_writer)
         return None if message is None else self._entry(message)
 
     async def _last_entry_since(self, key: str, actual: int | None) -> Entry | None:
@@ -281,7 +294,8 @@ class Bucket:
         )
         # `Client.publish` would store trace headers with the value.
         expect = expectation(message.subject, None, revision, None)
-        ack = await self._client._combiner.publish(self.stream, message, expect)
+        with self._naming_bucket():
+            ack = await self._client._combiner.publish(self.stream, message, expect)
         # A retried write has no sequence if it was already replaced. Any outdated revision is equivalent then.
         return ack.sequence or 1
 
@@ -376,7 +390,8 @@ class Watch(Sequential[Entry]):
         return self
 
     async def open(self) -> None:
-        await self._reader.open()
+        with self._bucket._naming_bucket():
+            await self._reader.open()
 
     def stop(self) -> None:
         self._stopped = True
@@ -399,7 +414,8 @@ class Watch(Sequential[Entry]):
                 return False
             try:
                 left = None if end is None else max(end - time.monotonic(), 0.0)
-                has_messages = await self._reader.fill(left, until_caught_up=not self._caught_up)
+                with self._bucket._naming_bucket():
+                    has_messages = await self._reader.fill(left, until_caught_up=not self._caught_up)
             except Truncated:
                 # A later message describes each revision that was replaced or has expired.
                 continue

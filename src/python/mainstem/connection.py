@@ -422,7 +422,8 @@ class Connection(Live):
             answer: A = await call(request, timeout=timeout, metadata=self.metadata(address, here=here))
             return answer
         except grpc.aio.AioRpcError as error:
-            raise self._closed_or(self.check_rejection(address, error_of_rpc(error), generation)) from None
+            failure = error_of_rpc(error, address.name)
+            raise self._closed_or(self.check_rejection(address, failure, generation)) from None
         except asyncio.CancelledError:
             # Closing the channel cancels its calls.
             if self._closed:

@@ -217,8 +217,8 @@ def _was_never_sent(code: StatusCode, message: str) -> bool:
     return code is StatusCode.UNAVAILABLE and message.startswith(prefixes)
 
 
-def error_of_rpc(error: grpc.aio.AioRpcError) -> MainstemError:
-    """Converts a gRPC error."""
+def error_of_rpc(error: grpc.aio.AioRpcError, address: str = "this address") -> MainstemError:
+    """Converts a gRPC error of the server at `address`."""
     code, message = error.code(), error.details() or "the call failed"
     for key, value in error.trailing_metadata() or ():
         if key == _DETAILS and isinstance(value, bytes):
@@ -230,6 +230,10 @@ def error_of_rpc(error: grpc.aio.AioRpcError) -> MainstemError:
                         return error_of(message, info.reason, metadata.get("retry", ""), code, metadata)
     if _was_never_sent(code, message):
         return error_of(message, "UNREACHABLE", Retry.DID_NOT_HAPPEN, code)
+    if code is StatusCode.UNIMPLEMENTED:
+        cause = "the address is not a client port, or the server is too old"
+        original = f" ({message})" if error.details() else ""
+        message = f"the server at {address} does not implement this call: {cause}{original}"
     retry = Retry.CANNOT_WORK if code in _PERMANENT_CODES else Retry.MAY_HAVE_HAPPENED
     reason = {StatusCode.UNAVAILABLE: _CONNECTION_LOST, StatusCode.DEADLINE_EXCEEDED: _TIMED_OUT}.get(code, code.name)
     return error_of(message, reason, retry, code)

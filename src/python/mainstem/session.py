@@ -192,8 +192,8 @@ class Session(Generic[Q, A]):
             try:
                 response: A = reading.result()
             except grpc.aio.AioRpcError as error:
-                failure = self._connection.check_rejection(self.address, error_of_rpc(error), self._generation)
-                raise self.failed(failure) from None
+                failure = error_of_rpc(error, self.address.name)
+                raise self.failed(self._connection.check_rejection(self.address, failure, self._generation)) from None
             except asyncio.CancelledError:
                 raise self.failed(lost("the session was cancelled")) from None
             if response is grpc.aio.EOF:

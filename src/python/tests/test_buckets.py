@@ -225,3 +225,10 @@ def test_a_watch_reports_a_deletion_once_despite_compaction(client: Client, stre
         assert bucket.compact() == 1
         bucket.put("b", "2")
         assert values([watch.next(timeout=60)]) == [("b", b"2")]
+
+
+def test_a_missing_bucket_is_named(client: Client) -> None:
+    bucket = client.bucket("missing")
+    for call in (lambda: bucket.get("a"), lambda: bucket.put("a", "b"), bucket.keys):
+        with pytest.raises(mainstem.StreamNotFound, match='bucket "missing"'):
+            call()

@@ -10,6 +10,7 @@ import ssl
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import grpc
@@ -239,3 +240,15 @@ def test_full_connections_are_retried_with_backoff_until_a_deadline(
     monkeypatch.setattr(Session, "start", start)
     asyncio.run(main())
     assert len(attempts) > 1
+
+
+def test_a_port_of_another_service_is_named() -> None:
+    with ThreadPoolExecutor(1) as pool:
+        other = grpc.server(pool)
+        address = f"127.0.0.1:{other.add_insecure_port('127.0.0.1:0')}"
+        other.start()
+        try:
+            with Client(address) as client, pytest.raises(mainstem.Unsupported, match=f"{address} .* client port"):
+                client.publish("a")
+        finally:
+            other.stop(None).wait()

@@ -141,6 +141,7 @@ def test_three_nodes_continue_from_one_that_lags(start, tmp_path):
         for node in (n2, n3):
             node.start()
         until(lambda: all("removed" in run(node, "pub orders x --no-learn", code=4) for node in (n2, n3)))
+        assert "next: select a current node" in run(n2, "pub orders x --no-learn", code=4)
         for node in (n2, n3):
             node.stop()
     n1.start()
