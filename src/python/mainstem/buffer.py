@@ -39,10 +39,10 @@ class Delivered(StoredMessage):
 
     __slots__ = (
         "_ack_token",
+        "_settled_as",
         "_tie",
         "_token",
         "attempt",
-        "is_settled",
         "ordering_key",
         "retry_delay_us",
         "session",
@@ -59,10 +59,10 @@ class Delivered(StoredMessage):
     """The consumer's back-off for this attempt; 0 without a back-off."""
     ordering_key: Key
     """Set for keyed and exclusive consumers only."""
-    is_settled: bool
-    """The application has called `ack`, `nak` or `term`."""
     _ack_token: str
     """Set only by `fetch`."""
+    _settled_as: int | None
+    """The kind of the application's latest `ack`, `nak` or `term`."""
     _tie: Tie
     _token: bytes
     """The resume token of the session or call that delivered it."""
@@ -70,6 +70,11 @@ class Delivered(StoredMessage):
     @property
     def at(self) -> Place:
         return self.shard, self.sequence
+
+    @property
+    def is_settled(self) -> bool:
+        """The application has called `ack`, `nak` or `term`."""
+        return self._settled_as is not None
 
     def _fields(self) -> tuple[str, ...]:
         return (*super()._fields(), "attempt")

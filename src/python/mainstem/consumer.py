@@ -255,8 +255,12 @@ class Consumer(Live, Generic[D]):
         return Output(self._connection, self._tie, stream)
 
     async def ack(self, messages: Iterable[Delivered], *, confirm: bool = False) -> None:
-        """Acknowledges several messages in one call, such as the result of `fetch`."""
-        await self._feed.answer(_own(messages, self._tie), wire.ACK_KIND_DONE, confirm=confirm)
+        """Acknowledges several messages in one call, such as the result of `fetch`.
+
+        Skips the messages on which `nak` or `term` was called.
+        """
+        done = [one for one in _own(messages, self._tie) if one._settled_as in (None, wire.ACK_KIND_DONE)]
+        await self._feed.answer(done, wire.ACK_KIND_DONE, confirm=confirm)
 
     async def flush(self) -> None:
         """Waits until a quorum has stored every ack."""

@@ -296,7 +296,7 @@ class Dispatcher(Feed[D]):
         if kind == wire.ACK_KIND_IN_PROGRESS:
             self.buffer.prolong(message)
             return verdict
-        message.is_settled = True
+        message._settled_as = kind
         if self._is_valid(message):
             is_cumulative = kind == wire.ACK_KIND_DONE and self._spec.ack == wire.ACK_POLICY_ALL
             is_done = kind not in (wire.ACK_KIND_RETURN, wire.ACK_KIND_UNUSED)

@@ -383,7 +383,7 @@ class Feed(Generic[D]):
         attempt, delay = delivery.attempt, delivery.retry_delay_us
         for message in messages:
             message.attempt, message.session, message.retry_delay_us = attempt, session, delay
-            message.is_settled, message._token = False, token
+            message._settled_as, message._token = None, token
 
     def _receive_confirmation(self, acked: wire.ConsumeAcked) -> None:
         if self.buffer.confirmed(self._outbox.confirm(acked)):

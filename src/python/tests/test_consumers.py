@@ -74,6 +74,19 @@ def test_redelivery_ends_in_a_dead_letter(client: Client, stream: str) -> None:
     assert client.dead_letters(stream, "c") == []
 
 
+def test_ack_of_a_list_spares_rejected_messages(client: Client, stream: str) -> None:
+    client.create_stream(stream)
+    client.publish_many(stream, [Message(stream, payload) for payload in ("dead", "again", "done")])
+    client.create_consumer(stream, "c")
+    consumer = client.consumer(stream, "c")
+    dead, again, _ = messages = consumer.fetch(3)
+    dead.term("unreadable")
+    again.nak()
+    consumer.ack(messages)
+    assert [letter.payload for letter in client.dead_letters(stream, "c")] == [b"dead"]
+    assert [message.payload for message in consumer.fetch(3)] == [b"again"]
+
+
 def test_fetch(client: Client, stream: str) -> None:
     client.create_stream(stream)
     client.publish_many(stream, [Message(stream, str(n)) for n in range(1, 6)])
