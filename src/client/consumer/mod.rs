@@ -116,8 +116,8 @@ impl ConsumerBuilder {
 
     /// Sets how long to keep reconnecting before [`Consumer::next`] fails.
     ///
-    /// The default is 60 s, except while a reachable mirror has the consumer and the stream's writer is unreachable. An
-    /// open consumer then waits until the writer returns or the mirror is promoted.
+    /// The default is 60 s, except while a reachable mirror has the consumer and the stream's writer is unreachable. The
+    /// consumer then waits, also while it opens, until the writer returns or the mirror is promoted.
     pub fn retry_for(mut self, time: Duration) -> Self {
         self.retry_for = Some(time);
         self

@@ -194,7 +194,7 @@ class Feed(Generic[D]):
             options.stream,
             self._retry_for,
             is_reconnect=self._consumer_id != 0,
-            awaits_promotion=self._consumer_id != 0 and options.retry_for is None,
+            awaits_promotion=options.retry_for is None,
         )
         consumer = response.opened.consumer
         if self._consumer_id not in (0, consumer.id):

@@ -6,6 +6,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -115,6 +116,30 @@ def test_a_publisher_continues_after_a_forced_promotion(regions: Regions, stream
                 time.sleep(0.2)
             publisher.publish(stream, "in us")
         assert [message.payload for message in other.read(stream)] == [b"mirrored", b"in us"]
+
+
+def test_a_worker_that_starts_during_an_outage_waits_for_the_promotion(
+    regions: Regions, stream: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    eu, us = regions
+    monkeypatch.setattr("mainstem.feed._RETRY_FOR_DEFAULT", 3.0)
+    with Client(eu.address) as there, Client(us.address) as client:
+        there.create_stream(stream)
+        there.create_consumer(stream, "c")
+        there.publish(stream, "job")
+        command(us, f"mirror create {stream} --from eu")
+        until(lambda: "consumers: 1 followed, up to date" in command(us, f"mirror status {stream}"))
+        command(us, "gateway pause eu")
+        try:
+            with ThreadPoolExecutor(1) as pool, client.consumer(stream, "c") as consumer:
+                received = pool.submit(consumer.next)
+                until(lambda: "is waiting for its writer" in caplog.text or received.done())
+                command(us, f"mirror promote {stream} --force --yes")
+                message = received.result(timeout=60)
+                assert message is not None and message.payload == b"job"
+        finally:
+            command(us, "gateway resume eu")
+        until(lambda: "taken over" in command(eu, f"mirror status {stream}"))
 
 
 def test_unary_publishes_survive_promotions(regions: Regions, stream: str) -> None:

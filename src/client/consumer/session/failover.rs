@@ -46,7 +46,7 @@ impl Session {
             } else if !retries.should_retry(&error) {
                 return Err(error);
             }
-            if is_reconnect && is_writer_lost && redirects > 0 && self.retry_for.is_none() {
+            if is_writer_lost && redirects > 0 && self.retry_for.is_none() {
                 // A surviving region has the consumer. Only an operator can promote it, which may take any time.
                 started = Instant::now();
                 if !std::mem::replace(&mut has_warned, true) {
