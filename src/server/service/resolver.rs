@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstem_protocol::feature::Feature;
+use mainstem_protocol::kv::BucketName;
 use mainstem_protocol::wire::successor::is_unfinished;
 use tokio_util::sync::CancellationToken;
 
@@ -65,7 +66,7 @@ fn check_role(name: &str, role: CopyRole, cluster: &str) -> Result<(), ServiceEr
             "stream {name:?} is a mirror here; cluster {cluster:?} writes it"
         )),
         CopyRole::Fenced => redirect(format!("cluster {cluster:?} has taken over stream {name:?}")),
-        CopyRole::Aside => redirect(format!("stream {name:?} holds quarantined messages and is read-only")),
+        CopyRole::Aside => redirect(format!("stream {name:?} was set aside, and is read-only")),
         CopyRole::HandingOver => {
             let message =
                 format!("stream {name:?} is failing over to cluster {cluster:?}; nothing was stored, try again");
@@ -93,6 +94,29 @@ pub(super) fn check_not_restoring(stream: &StreamView) -> Result<(), ServiceErro
         stream.spec.name
     );
     Err(ServiceError::new(reason::STREAM_RESTORING, message))
+}
+
+/// Rejects a read of the keys of a bucket that was set aside or restored under another name. Its messages have the
+/// subjects of the original bucket, so it would appear to be empty.
+pub(super) fn check_bucket_keys(stream: &StreamView, filters: &[String]) -> Result<(), ServiceError> {
+    let (spec, name) = (&stream.spec, &stream.spec.name);
+    let Some(bucket) = BucketName::of_stream(name) else {
+        return Ok(());
+    };
+    let is_renamed = match spec.subjects.first() {
+        None => stream.copy.as_ref().is_some_and(|copy| copy.role() == CopyRole::Aside),
+        // A restore under another name gives the stream its default subjects.
+        Some(_) => spec.sources.is_empty() && spec.subjects.iter().all(|subject| subject.starts_with(name.as_str())),
+    };
+    if !is_renamed || filters.iter().all(|filter| bucket.key_of(filter).is_none()) {
+        return Ok(());
+    }
+    let message = format!(
+        "stream {name:?} cannot be read by key, because a copy of a bucket keeps the subjects of the original; read it \
+         with `mainstem sub {name} --namespace {} --jsonl`",
+        spec.namespace
+    );
+    Err(ServiceError::new(reason::BAD_REQUEST, message))
 }
 
 /// Rejects publishes to an unfinished successor, because they would precede some of its copies.

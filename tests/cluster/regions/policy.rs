@@ -223,6 +223,7 @@ async fn forced_failover_reports_what_is_missing_and_failback_keeps_diverged_mes
     }
     run(&us, "stream create taken", 0);
     run(&eu, "pub orders both", 0);
+    run(&eu, "consumer create orders billing", 0);
     run(&us, "region protect --from eu *", 10);
     wait_for_output(&us.node, "sub orders --raw", "both").await;
 
@@ -273,6 +274,31 @@ async fn forced_failover_reports_what_is_missing_and_failback_keeps_diverged_mes
     has_state(&us, "orders", "mirrored").await;
     has_state(&us, "outage", "mirrored").await;
     assert!(!states(&us).contains_key("orders-aside-1"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bucket_that_was_set_aside_does_not_appear_empty() {
+    let (eu, us) = regions().await;
+    run(&eu, "kv create settings", 0);
+    run(&eu, "kv put settings a both", 0);
+    run(&us, "region protect --from eu *", 0);
+    wait_for_output(&us.node, "kv get settings a", "both").await;
+    run(&us, "gateway pause eu", 0);
+    run(&eu, "kv put settings d only-eu", 0);
+    run(&us, "region failover --from eu --force --yes", 0);
+    run(&us, "gateway resume eu", 0);
+    run(&eu, "region failback --from us --yes", 0);
+
+    for line in [
+        "kv ls settings-aside-1",
+        "kv get settings-aside-1 d",
+        "kv history settings-aside-1 d",
+        "kv watch settings-aside-1",
+    ] {
+        expect(&eu, line, 2, "mainstem sub KV_settings-aside-1");
+    }
+    expect(&eu, "sub KV_settings-aside-1 --raw", 0, "only-eu");
+    expect(&eu, "kv put settings-aside-1 d new", 2, "set aside");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -17,6 +17,7 @@ use crate::broker::read::get::{FoundMessage, MessageSelector};
 use crate::control::view::StreamView;
 use crate::model::{Sequence, TimeUs};
 use crate::outgoing::RESPONSE_BYTES_MAX;
+use crate::resolver::check_bucket_keys;
 use crate::wire::v1::{self, get_request::By, get_result};
 use crate::{Permission, RequestContext, ServiceError, Subjects};
 
@@ -273,6 +274,9 @@ impl ReadHandler {
 
     /// Converts a selector, and resolves the shard that it refers to.
     fn resolve_selector(&self, stream: &StreamView, by: &By) -> Result<(ShardAccess, MessageSelector), ServiceError> {
+        if let By::LastBySubject(by) = by {
+            check_bucket_keys(stream, std::slice::from_ref(&by.subject))?;
+        }
         let broker = &self.broker;
         Ok(match by {
             By::Sequence(by) => (

@@ -36,7 +36,7 @@ use crate::control::view::{ShardPlace, StreamView};
 use crate::model::limits::READ_FILTERS_MAX;
 use crate::model::subject::FilterSet;
 use crate::model::{Cursor, Sequence, TimeUs};
-use crate::resolver::StreamResolver;
+use crate::resolver::{StreamResolver, check_bucket_keys};
 use crate::topology::Topology;
 use crate::wire::v1;
 use crate::{Permission, RequestContext, Subjects};
@@ -146,6 +146,7 @@ impl ReadHandler {
             .resolver
             .stream_to_read(&request.namespace, &request.stream, request.consistency())
             .await?;
+        check_bucket_keys(&stream, &request.filters)?;
         let mut accesses = broker.shards_of(&stream, &request.shards)?;
         self.await_writer(context, &stream, &accesses, consistency).await?;
         let bytes_max = match request.max_bytes {

@@ -13,6 +13,7 @@ use crate::broker::Consistency;
 use crate::broker::read::reader::{FILL_BYTES, Step};
 use crate::model::Sequence;
 use crate::model::limits::PAGE_SIZE_MAX;
+use crate::resolver::check_bucket_keys;
 use crate::wire::v1::{self, start_position::At};
 
 /// Minimum number of subjects requested from each shard, regardless of the number of shards.
@@ -122,6 +123,7 @@ impl ReadHandler {
             .resolver
             .stream_to_read(&request.namespace, &request.stream, request.consistency())
             .await?;
+        check_bucket_keys(&stream, &request.filters)?;
         let mut shards = self.broker.shards_of(&stream, &[])?;
         self.await_writer(context, &stream, &shards, consistency).await?;
         self.broker.replicas().all_ready(&mut shards, consistency).await?;

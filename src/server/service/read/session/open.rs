@@ -9,6 +9,7 @@ use super::{Credit, End, Format, In, Out, Output, Session, position, resync};
 use crate::base::reason;
 use crate::broker::read::reader::ShardReader;
 use crate::read::{ReadHandler, consistency_of, filters_of, read_permission, resolve_start, unverified_epoch};
+use crate::resolver::check_bucket_keys;
 use crate::wire::v1;
 use crate::{Input, RequestContext, ServiceError};
 
@@ -43,6 +44,7 @@ pub(super) async fn open(
             .resolver
             .stream_to_read(&open.namespace, &open.stream, open.consistency())
             .await?;
+        check_bucket_keys(&stream, &open.filters)?;
         let mut accesses = handler
             .broker
             .shards_of(&stream, &open.shards)
