@@ -171,6 +171,8 @@ struct ShardJson {
     behind_us: Option<u64>,
     problem: String,
     heard_us: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    diverged_at: Option<u64>,
 }
 
 fn shard_json(mirror: &Mirror, shard: &MirrorShard) -> ShardJson {
@@ -184,6 +186,7 @@ fn shard_json(mirror: &Mirror, shard: &MirrorShard) -> ShardJson {
         behind_us: shard.behind_us,
         problem: shard.problem.clone(),
         heard_us: shard.heard_us,
+        diverged_at: shard.diverged_at,
     }
 }
 
@@ -374,6 +377,7 @@ fn list(found: &ListMirrorsResponse, format: FormatArg) -> Result<(), Failure> {
             mirror.name.clone(),
             role_name(mirror.role()).to_owned(),
             match mirror.cluster.as_str() {
+                "" if mirror.role() == MirrorRole::Aside => "-".to_owned(),
                 "" => "here".to_owned(),
                 cluster => cluster.to_owned(),
             },
@@ -394,6 +398,21 @@ fn no_stream(name: &str) -> Failure {
     Failure::new(Exit::NotFound, format!("stream {name:?} was not found"))
 }
 
+fn print_aside(mirror: &Mirror) -> Result<(), Failure> {
+    let (name, namespace) = (&mirror.name, &mirror.namespace);
+    output::line(format!("{name}: set aside, read-only"))?;
+    for shard in &mirror.shards {
+        if let Some(from) = shard.diverged_at {
+            let index = shard.index;
+            output::line(format!(
+                "shard {index} diverged at sequence {from}: mainstem sub {name} --namespace {namespace} --shard {index} \
+                 --from {from}"
+            ))?;
+        }
+    }
+    Ok(())
+}
+
 fn status(found: &ListMirrorsResponse, stream: &str, format: FormatArg) -> Result<(), Failure> {
     let mirror = found.mirrors.first().ok_or_else(|| no_stream(stream))?;
     if format.format == Format::Json {
@@ -403,6 +422,7 @@ fn status(found: &ListMirrorsResponse, stream: &str, format: FormatArg) -> Resul
         });
     }
     let written = match mirror.cluster.as_str() {
+        "" if mirror.role() == MirrorRole::Aside => return print_aside(mirror),
         "" => "written here".to_owned(),
         cluster => format!("{}; {cluster} writes it", role_name(mirror.role())),
     };

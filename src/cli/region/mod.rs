@@ -7,6 +7,7 @@ pub(crate) mod retire;
 mod status;
 mod switch;
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
@@ -369,7 +370,19 @@ impl RegionArgs {
                 }
                 let requests = response.regions.iter().map(|region| client.protection(&region.cluster));
                 let protections = futures_util::future::try_join_all(requests).await?;
-                return status::print(&response.regions, &protections, all, format);
+                status::print(&response.regions, &protections, all, format)?;
+                if format.format == Format::Json {
+                    return Ok(());
+                }
+                let remote = response.regions.iter().flat_map(|region| &region.streams);
+                let local = protections.iter().flat_map(|protection| &protection.streams);
+                let mut namespaces = BTreeSet::from([&namespace]);
+                namespaces.extend(remote.map(|stream| &stream.namespace));
+                namespaces.extend(local.map(|stream| &stream.namespace));
+                for namespace in namespaces {
+                    status::print_set_aside(&self.connect.client_in(globals, namespace)?).await?;
+                }
+                return Ok(());
             }
             RegionCommand::Adopt { from, users, yes } => {
                 let kept = if users { "streams and users" } else { "streams" };

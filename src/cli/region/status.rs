@@ -3,8 +3,9 @@
 use serde::Serialize;
 
 use super::{display_name, qualified_name};
+use crate::client::Client;
 use crate::client::proto::{
-    GetProtectionResponse, RegionPolicy, RegionStatus, RegionStream, RegionStreamState as State,
+    GetProtectionResponse, MirrorRole, RegionPolicy, RegionStatus, RegionStream, RegionStreamState as State,
 };
 use crate::failure::Failure;
 use crate::output::{self, Format, FormatArg};
@@ -299,6 +300,22 @@ fn print_region(region: &RegionStatus, is_standby: bool, all: bool) -> Result<()
         ]);
     }
     output::line(table)
+}
+
+/// Lists the copies in the client's namespace that were set aside. They belong to no linked cluster.
+pub(super) async fn print_set_aside(client: &Client) -> Result<(), Failure> {
+    for copy in client.mirrors(None).await?.mirrors {
+        let (name, namespace) = (&copy.name, &copy.namespace);
+        // The empty stream that briefly holds the name of a removed mirror has the same role.
+        if copy.role() == MirrorRole::Aside && name.contains("-aside-") {
+            output::line(format!(
+                "{} is set aside, and may have the only copy of acknowledged messages; see `mainstem mirror status \
+                 {name} --namespace {namespace}`",
+                qualified_name(namespace, name)
+            ))?;
+        }
+    }
+    Ok(())
 }
 
 /// Prints each region. Unless `all` is set, a table lists only the streams that need attention.

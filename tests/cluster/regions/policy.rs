@@ -269,6 +269,9 @@ async fn forced_failover_reports_what_is_missing_and_failback_keeps_diverged_mes
     );
     assert_eq!(run(&eu, "sub orders --raw", 0).0, "both\nfrom-us\n");
     expect(&eu, "sub orders-aside-1 --raw", 0, "only-eu");
+    expect(&eu, "region status", 0, "orders-aside-1 is set aside");
+    expect(&eu, "mirror status orders-aside-1", 0, "shard 0 diverged at sequence 2");
+    expect(&eu, "consumer info orders-aside-1 billing", 0, "orders-aside-1");
 
     expect(&eu, "sub outage --raw", 0, "new");
     has_state(&us, "orders", "mirrored").await;

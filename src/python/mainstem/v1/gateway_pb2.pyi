@@ -281,7 +281,7 @@ class Mirror(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., name: _Optional[str] = ..., stream_id: _Optional[str] = ..., role: _Optional[_Union[MirrorRole, str]] = ..., cluster: _Optional[str] = ..., epoch: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[MirrorShard, _Mapping]]] = ..., promoting: bool = ...) -> None: ...
 
 class MirrorShard(_message.Message):
-    __slots__ = ("index", "tail", "origin_tail", "behind_us", "problem", "heard_us", "behind_bytes", "consumers", "has_acknowledged", "completeness", "unused")
+    __slots__ = ("index", "tail", "origin_tail", "behind_us", "problem", "heard_us", "behind_bytes", "consumers", "has_acknowledged", "completeness", "unused", "diverged_at")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TAIL_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_TAIL_FIELD_NUMBER: _ClassVar[int]
@@ -293,6 +293,7 @@ class MirrorShard(_message.Message):
     HAS_ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
     COMPLETENESS_FIELD_NUMBER: _ClassVar[int]
     UNUSED_FIELD_NUMBER: _ClassVar[int]
+    DIVERGED_AT_FIELD_NUMBER: _ClassVar[int]
     index: int
     tail: int
     origin_tail: int
@@ -304,7 +305,8 @@ class MirrorShard(_message.Message):
     has_acknowledged: bool
     completeness: CopyCompleteness
     unused: int
-    def __init__(self, index: _Optional[int] = ..., tail: _Optional[int] = ..., origin_tail: _Optional[int] = ..., behind_us: _Optional[int] = ..., problem: _Optional[str] = ..., heard_us: _Optional[int] = ..., behind_bytes: _Optional[int] = ..., consumers: _Optional[_Union[MirrorConsumers, _Mapping]] = ..., has_acknowledged: bool = ..., completeness: _Optional[_Union[CopyCompleteness, str]] = ..., unused: _Optional[int] = ...) -> None: ...
+    diverged_at: int
+    def __init__(self, index: _Optional[int] = ..., tail: _Optional[int] = ..., origin_tail: _Optional[int] = ..., behind_us: _Optional[int] = ..., problem: _Optional[str] = ..., heard_us: _Optional[int] = ..., behind_bytes: _Optional[int] = ..., consumers: _Optional[_Union[MirrorConsumers, _Mapping]] = ..., has_acknowledged: bool = ..., completeness: _Optional[_Union[CopyCompleteness, str]] = ..., unused: _Optional[int] = ..., diverged_at: _Optional[int] = ...) -> None: ...
 
 class MirrorConsumers(_message.Message):
     __slots__ = ("followed", "behind_us", "conflicts")

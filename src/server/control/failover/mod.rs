@@ -69,7 +69,7 @@ pub enum FailoverError {
     AlreadyWriter,
     #[error("a failover to another cluster is in progress and should finish within seconds")]
     InProgress,
-    #[error("it is a read-only stream of quarantined messages")]
+    #[error("it was set aside, and is read-only")]
     Quarantined,
     #[error("it is fenced and does not follow the writer, cluster {writer:?}: rejoin it first")]
     Fenced { writer: String },
@@ -376,7 +376,7 @@ pub fn on_promotion_request(
         CopyRole::Mirror | CopyRole::Fenced => {
             PromotionDecision::Rejected(format!("cluster {:?} is the writer", own.cluster))
         }
-        CopyRole::Aside => PromotionDecision::Rejected("it is a read-only stream of quarantined messages".into()),
+        CopyRole::Aside => PromotionDecision::Rejected("it was set aside, and is read-only".into()),
     }
 }
 

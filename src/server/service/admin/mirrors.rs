@@ -172,8 +172,17 @@ impl MirrorHandler {
         } else {
             vec![self.resolver.stream(namespace, &request.name).await?]
         };
+        let mut mirrors = self.mirrors(&streams, &copied.mirrored).await;
+        if let ([stream], [mirror]) = (streams.as_slice(), mirrors.as_mut_slice())
+            && !request.name.is_empty()
+            && mirror.role() == v1::MirrorRole::Aside
+        {
+            for shard in &mut mirror.shards {
+                shard.diverged_at = self.diverged_at(stream, shard.index).await;
+            }
+        }
         Ok(v1::ListMirrorsResponse {
-            mirrors: self.mirrors(&streams, &copied.mirrored).await,
+            mirrors,
             silent_nodes: copied.silent.clone(),
             sources: copied
                 .gathered
@@ -182,6 +191,31 @@ impl MirrorHandler {
                 .cloned()
                 .collect(),
         })
+    }
+
+    /// Returns the first sequence of a shard of `aside` that the stream which replaced it does not share.
+    async fn diverged_at(&self, aside: &StreamView, index: u32) -> Option<u64> {
+        let id = aside.id.to_string();
+        let mut copies = self.broker.view().copies();
+        copies.retain(|stream| stream.copy.as_ref().is_some_and(|copy| copy.aside_id == id));
+        let current = copies.pop()?;
+        let mut states = Vec::new();
+        for stream in [aside, &*current] {
+            let shard = self.broker.shard(stream, index).ok()?;
+            let shard = self
+                .broker
+                .replicas()
+                .ready(&shard, Consistency::Linearizable)
+                .await
+                .ok()?;
+            let tail = shard.positions().tail;
+            states.push((self.broker.mirroring().epochs_of(&shard).await.ok()?, tail));
+        }
+        let ((theirs, their_tail), (ours, tail)) = (states.pop()?, states.pop()?);
+        let common = ours.common(tail, &theirs, their_tail)?;
+        // A mirror that is still catching up may receive more common messages.
+        let is_final = common < their_tail || current.written_elsewhere().is_none();
+        (is_final && common < tail).then_some(common.get())
     }
 
     async fn mirrors(&self, streams: &[Arc<StreamView>], followed: &[pb::MirroredShard]) -> Vec<v1::Mirror> {

@@ -269,7 +269,10 @@ impl ConsumerHandler {
                 revision: consumer.revision,
                 created_us: consumer.created_us,
                 reset_revision: consumer.reset_revision,
-                spec: consumer.spec,
+                spec: consumer.spec.map(|spec| v1::ConsumerSpec {
+                    stream: stream.to_owned(),
+                    ..spec
+                }),
             }
         });
         Ok(v1::ListConsumersResponse {

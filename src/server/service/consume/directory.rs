@@ -342,7 +342,9 @@ impl ConsumerDirectory {
 
     /// Describes a consumer. Counting the backlog may require a scan of each shard.
     pub async fn report_consumer(&self, resolved: &ResolvedConsumer, count_backlog: bool) -> v1::Consumer {
-        let spec = resolved.spec();
+        let mut spec = resolved.spec();
+        // The record of a stream that was set aside has the stream's former name.
+        spec.stream.clone_from(&resolved.stream.spec.name);
         let look = pb::RelayConsumerLook {
             count_backlog,
             ..query_by_name(&spec.name)

@@ -148,7 +148,7 @@ pub fn badges(stream: &StreamOverview) -> Html {
         CopyRole::Fenced => Some((Tone::Bad, format!("failed over to {}", copy.cluster))),
         CopyRole::HandingOver => Some((Tone::Warn, format!("failing over to {}", copy.cluster))),
         CopyRole::Aside if copy.restoring => Some((Tone::Warn, "restoring".to_owned())),
-        CopyRole::Aside => Some((Tone::Warn, "quarantined".to_owned())),
+        CopyRole::Aside => Some((Tone::Warn, "set aside".to_owned())),
     });
     html! {
         @if buckets::name_of(stream).is_some() { " " (ui::badge(Tone::Neutral, "bucket")) }
