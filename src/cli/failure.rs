@@ -346,6 +346,7 @@ fn hint(e: &ClientError) -> Option<String> {
             "check the result before you retry; a publish with --msg-id is safe to retry with the same id. If a TLS \
              server closes every connection, it may require a valid client certificate: check --tls-cert and --tls-key"
         }
+        "STREAM_IS_MIRROR" if e.cluster().is_some() => "send the command to the stream's writer",
         reason::BAD_CONFIG | reason::BAD_MESSAGE | "CLIENT_NOT_FOUND" => return None,
         _ if e.is_not_found() => "`mainstem stream ls` lists the streams",
         _ => match e.retry {

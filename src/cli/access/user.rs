@@ -194,7 +194,7 @@ impl UserArgs {
             UserCommand::Create(args) => args.run(&client, &self.connect.namespace(globals)?).await,
             UserCommand::Ls(format) => list(&client.list_users().await?, format.format),
             UserCommand::Info { name, format } => {
-                let user = client.get_user(&name).await?;
+                let user = find(&client, &name).await?;
                 match format.format {
                     Format::Json => output::json(&UserJson::new(&user)),
                     Format::Table => describe(&user),
@@ -202,7 +202,7 @@ impl UserArgs {
             }
             UserCommand::Edit(args) => args.run(&client).await,
             UserCommand::Rm { name, yes, format } => {
-                client.get_user(&name).await?;
+                find(&client, &name).await?;
                 confirm(
                     yes,
                     &format!("Remove user {name} and revoke its keys? This cannot be undone."),
@@ -219,6 +219,26 @@ impl UserArgs {
             UserCommand::Whoami(format) => describe_caller(&client.who_am_i().await?, format.format),
         }
     }
+}
+
+/// Looks up a user. If only a linked cluster has a user of that name, the hint names that cluster.
+async fn find(client: &Client, name: &str) -> Result<User, Failure> {
+    let failure = match client.get_user(name).await {
+        Ok(user) => return Ok(user),
+        Err(error) => Failure::from(error),
+    };
+    if failure.has_reason("USER_NOT_FOUND") {
+        for user in client.list_users().await.unwrap_or_default() {
+            if let Some((home, local)) = user.name.split_once('/')
+                && local == name
+            {
+                return Err(failure.hint(format!(
+                    "{home}/{name} is a user of cluster {home}; run the command in that cluster"
+                )));
+            }
+        }
+    }
+    Err(failure)
 }
 
 async fn restore(client: &Client, from: &str, format: Format) -> Result<(), Failure> {
@@ -425,7 +445,7 @@ impl EditArgs {
             return Err(Failure::usage("no setting to change was given")
                 .hint("`--help` lists the settings; `mainstem grant` and `mainstem revoke` change the grants"));
         }
-        let user = client.get_user(&self.name).await?;
+        let user = find(client, &self.name).await?;
         let id_of = |name: &String| {
             let found = user
                 .credentials

@@ -514,6 +514,12 @@ pub(super) async fn run(
     selection: &Selection,
     args: &SwitchArgs,
 ) -> Result<(), Failure> {
+    let here = client.server_info().await?.cluster;
+    if here == args.from {
+        let message = format!("this cluster is {here}, nothing was changed");
+        return Err(Failure::usage(message)
+            .hint("run the command in the region that is to become the writer; --from names the current writer"));
+    }
     let mut region = initial_status(client, selection).await?;
     if selection.mode == Mode::Failback {
         check_failback_order(client, selection, &region).await?;
@@ -521,14 +527,24 @@ pub(super) async fn run(
     let selected: Vec<_> = region.streams.iter().filter(|s| selection.includes(s)).collect();
     if selected.is_empty() {
         selection.warn_of_left_behind(&region);
-        let hint = if region.policy.is_none() && selection.mode != Mode::Failback && args.patterns.is_empty() {
-            "this cluster has no policy for that cluster; pass patterns, such as '*/*' for all streams"
+        let from = &args.from;
+        let hint = if !args.patterns.is_empty() {
+            "`mainstem region status --all` lists the streams".to_owned()
+        } else if selection.mode == Mode::Failback {
+            format!(
+                "this cluster is {here}, and none of its streams has failed over to {from}. To return streams to {from}, \
+                 run `mainstem region failback --from {here}` there"
+            )
+        } else if region.policy.is_none() {
+            "this cluster has no policy for that cluster; pass patterns, such as '*/*' for all streams".to_owned()
         } else {
-            "`mainstem region status --all` lists the streams"
+            "`mainstem region status --all` lists the streams".to_owned()
         };
-        let message = format!("no stream of {} is selected, nothing was changed", args.from);
+        let message = format!("no stream of {from} is selected, nothing was changed");
         return Err(Failure::new(Exit::NotFound, message).hint(hint));
     }
+    let is_done = selected.iter().all(|stream| selection.next_step(stream) == Step::Done);
+    let done_before = is_done.then_some(selected.len());
     let mut movable = selected.clone();
     movable.retain(|stream| !matches!(selection.next_step(stream), Step::Done | Step::Impossible(_)));
     if args.dry_run {
@@ -556,9 +572,17 @@ pub(super) async fn run(
         output::status(selection.risk(&region, &selected));
         locked_out = lockouts::warn(client, selection, &movable).await;
         let streams = show_quantity(movable.len() as u64, "stream");
-        confirm(args.yes, &format!("Move {streams} from {} to this cluster?", args.from))?;
+        confirm(
+            args.yes,
+            &format!("Move {streams} from {} to this cluster, {here}?", args.from),
+        )?;
     }
     let tasks = execute(client, client_in, selection, args, &mut region).await?;
+    if done_before == Some(tasks.len()) {
+        output::status(format!(
+            "nothing was moved: this cluster, {here}, already writes every selected stream"
+        ));
+    }
     let is_mutual_failback = selection.mode == Mode::Failback
         && region.policy.is_some()
         && client

@@ -203,7 +203,9 @@ async fn planned_failover_and_failback_move_only_the_selected_streams() {
     // A stream that the policy has not mirrored yet is moved too.
     run(&eu, "stream create recent", 0);
     expect(&us, "region failover --from eu --yes", 0, "4 of 4 streams written here");
-    expect(&us, "region failover --from eu", 0, "4 of 4 streams written here");
+    expect(&us, "region failover --from eu", 0, "nothing was moved");
+    expect(&us, "region failover --from us", 2, "this cluster is us");
+    expect(&eu, "stream purge orders --yes", 2, "--cluster us");
     run(&us, "pub orders second", 0);
 
     let (out, err) = run(&eu, "region failback --from us --yes --json", 0);
