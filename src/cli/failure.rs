@@ -201,15 +201,16 @@ fn tls_hint(mismatch: TlsMismatch) -> Option<String> {
              it with --context NAME"
         }
         TlsMismatch::NotOffered => {
-            "the server is reachable but speaks no TLS: omit --tls-ca, and do not use a context with TLS settings"
+            "the server is reachable but speaks no TLS: check that the address has the client port (7411 by default). If \
+             it does, omit --tls-ca, and do not use a context with TLS settings"
         }
         TlsMismatch::ServerCertificate => {
             "the server is reachable but its certificate is not trusted: pass its CA certificate with --tls-ca, or \
              the name in the certificate with --tls-server-name"
         }
         TlsMismatch::ClientCertificate => {
-            "the server requires a client certificate that is valid: check --tls-cert and --tls-key; the node's log \
-             says why it rejected a certificate"
+            "the server requires a client certificate that is valid: check --tls-cert and --tls-key, and that the \
+             address has the client port (7411 by default); the node's log says why it rejected a certificate"
         }
         _ => return None,
     };
@@ -344,7 +345,8 @@ fn hint(e: &ClientError) -> Option<String> {
         // With TLS 1.3, a server rejects a client after the handshake, and the client often sees only the close.
         reason::CONNECTION_LOST => {
             "check the result before you retry; a publish with --msg-id is safe to retry with the same id. If a TLS \
-             server closes every connection, it may require a valid client certificate: check --tls-cert and --tls-key"
+             server closes every connection, check that the address has the client port (7411 by default). The server \
+             may also require a valid client certificate: check --tls-cert and --tls-key"
         }
         "STREAM_IS_MIRROR" if e.cluster().is_some() => "send the command to the stream's writer",
         reason::BAD_CONFIG | reason::BAD_MESSAGE | "CLIENT_NOT_FOUND" => return None,

@@ -421,8 +421,14 @@ impl GatewayArgs {
                 yes,
                 format,
             } => {
+                let mut working = Vec::new();
                 let mut remote = match find(&client, &name).await {
-                    Ok(status) => remote_of(&status),
+                    Ok(status) => {
+                        if is_up(&status) {
+                            working = remote_of(&status).addresses;
+                        }
+                        remote_of(&status)
+                    }
                     Err(missing) if renew || !missing.is_not_found() => return Err(missing),
                     Err(_) => Remote {
                         name: name.clone(),
@@ -447,7 +453,8 @@ impl GatewayArgs {
                     set_sharing(&client, &name, &share).await?;
                 }
                 let status = await_link_state(&client, &name, false, renew).await?;
-                print_outcome(&status, &client.link_policies().await?, format)
+                print_outcome(&status, &client.link_policies().await?, format)?;
+                check_new_addresses(&status, &working)
             }
             GatewayCommand::Rm { name, yes } => {
                 find(&client, &name).await?;
@@ -486,6 +493,26 @@ impl GatewayArgs {
             GatewayCommand::Resume { name } => pause(&client, &name, false).await,
         }
     }
+}
+
+fn is_up(status: &RemoteStatus) -> bool {
+    representative_link(status).is_some_and(|link| link.state() == LinkState::Up)
+}
+
+/// Fails if new addresses have broken a link that was up with the addresses `working`.
+fn check_new_addresses(status: &RemoteStatus, working: &[String]) -> Result<(), Failure> {
+    let Remote { name, addresses, .. } = remote_of(status);
+    if working.is_empty() || addresses.is_empty() || addresses == working || is_up(status) {
+        return Ok(());
+    }
+    let message = format!("the link to {name} was up, but cannot connect to the new addresses");
+    let mut failure = Failure::new(Exit::Unhealthy, message).hint(format!(
+        "check that they have the link port (7414 by default), or restore the old ones with `mainstem gateway add \
+         {name} --url {}`",
+        working.join(",")
+    ));
+    failure.outcome = "the new addresses were stored".into();
+    Err(failure)
 }
 
 async fn set_sharing(client: &Client, name: &str, share: &[Share]) -> Result<(), Failure> {

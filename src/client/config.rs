@@ -154,11 +154,15 @@ impl ClientConfig {
         if let Some((scheme, _)) = bare.split_once("://") {
             return Err(bad(format!("the scheme {scheme}:// is not supported")));
         }
-        if !bare
-            .rsplit_once(':')
-            .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
-        {
+        let (host, port) = bare.rsplit_once(':').unwrap_or((bare, ""));
+        if port.is_empty() || port.ends_with(']') {
             return Err(bad("the port is missing".to_owned()));
+        }
+        if port.parse::<u16>().is_err() {
+            return Err(bad("the port must be a number up to 65535".to_owned()));
+        }
+        if host.is_empty() {
+            return Err(bad("the host is missing".to_owned()));
         }
         let scheme = if tls.is_some() || address.starts_with("https://") {
             "https"
@@ -230,6 +234,8 @@ mod tests {
             let e = ClientConfig::new([bad]).check().expect_err(bad);
             assert!(e.message.contains("host:port"), "{e}");
         }
+        let e = ClientConfig::new(["localhost:141111"]).check().unwrap_err();
+        assert!(e.message.contains("up to 65535"), "{e}");
         assert!(ClientConfig::new([""; 0]).check().is_err());
     }
 
