@@ -205,7 +205,7 @@ async fn planned_failover_and_failback_move_only_the_selected_streams() {
     expect(&us, "region failover --from eu --yes", 0, "4 of 4 streams written here");
     expect(&us, "region failover --from eu", 0, "nothing was moved");
     expect(&us, "region failover --from us", 2, "this cluster is us");
-    expect(&eu, "stream purge orders --yes", 2, "--cluster us");
+    expect(&eu, "stream purge orders --yes", 1, "--cluster us");
     run(&us, "pub orders second", 0);
 
     let (out, err) = run(&eu, "region failback --from us --yes --json", 0);
@@ -303,7 +303,7 @@ async fn bucket_that_was_set_aside_does_not_appear_empty() {
         expect(&eu, line, 2, "mainstem sub KV_settings-aside-1");
     }
     expect(&eu, "sub KV_settings-aside-1 --raw", 0, "only-eu");
-    expect(&eu, "kv put settings-aside-1 d new", 2, "set aside");
+    expect(&eu, "kv put settings-aside-1 d new", 1, "set aside");
 
     let mistyped = format!("gateway add us --url {}", us.node.client_addr());
     expect(&eu, &mistyped, 10, &format!("gateway add us --url {}", us.gateway));
