@@ -382,6 +382,9 @@ def test_deployed_regions_protect_streams_and_users(terminal: Terminal) -> None:
     terminal.shell(f"until {us} --key-file checkout.key user whoami && {us} mirror status orders; do sleep 0.2; done")
     terminal.shell(f"until {us} sub orders --raw | grep Python; do sleep 0.2; done")
 
+    hosts.run("deploy", "Rotate the admin key")
+    terminal.shell(f"while {us} --key-file shop/admin.key user whoami; do sleep 0.2; done")
+
     hosts.lose_disk("n1")
     terminal.shell(f"{us} region failover --from eu --force --yes")
     terminal.shell(f"{us} --key-file checkout.key pub orders.us again")
@@ -423,6 +426,8 @@ def test_deployment_and_recovery(terminal: Terminal) -> None:
     hosts.run("recovery", "Shards are quarantined")
     assert terminal.shell("mainstem sub orders --raw") == messages
 
+    # That block needs two regions, so the previous test runs it.
+    hosts.not_run -= {b.location for b in blocks("docs/operate/deploy.md") if b.heading == "Rotate the admin key"}
     assert not hosts.not_run, "these blocks are marked `hosts`, but this test does not run them"
 
 
