@@ -198,6 +198,8 @@ fn id_of_a_nats_client_keeps_its_scope_after_a_promotion() {
     let config = |follows, epoch_mark| pb::ShardConfig {
         duplicate_window_us: WINDOW,
         duplicate_ids_max: 100,
+        producers_max: 10,
+        producer_idle_us: WINDOW,
         follows,
         epoch_mark,
         ..pb::ShardConfig::default()
