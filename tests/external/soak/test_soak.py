@@ -23,13 +23,8 @@ SAMPLE_SECONDS = 15
 SAMPLES_PER_KILL = 12
 # A round may fail if it overlaps the period from a kill until this long after the restart.
 RECOVERY_SECONDS = 30
-
-
-@pytest.fixture
-def node_arguments(monkeypatch):
-    # This load takes hours to fill the default cache, which would look like a leak.
-    monkeypatch.setenv("MAINSTEM_STORAGE_BLOCK_CACHE", "8MiB")
-    return "--nats-listen", ANY_PORT, "--kafka-listen", ANY_PORT
+# This load takes hours to fill the default cache, which would look like a leak.
+NODE_ARGUMENTS = ("--nats-listen", ANY_PORT, "--kafka-listen", ANY_PORT, "--storage-block-cache", "8MiB")
 
 
 class Soak:
@@ -78,6 +73,7 @@ class Soak:
         ]
 
 
+@pytest.mark.parametrize("cluster", [NODE_ARGUMENTS], indirect=True, ids=["all protocols"])
 def test_resource_use_levels_off_and_no_message_is_lost(cluster, tmp_path):
     create_streams(cluster[0].address)
     soak = Soak(cluster)

@@ -203,20 +203,15 @@ def own_server(tmp_path: Path) -> Iterator[Server]:
 
 
 @pytest.fixture
-def node_arguments() -> tuple[str, ...]:
-    """Further arguments for the nodes of `cluster`. A test file can override this fixture."""
-    return ()
-
-
-@pytest.fixture
-def cluster(tmp_path: Path, node_arguments: tuple[str, ...]) -> Iterator[list[Server]]:
-    """Three nodes."""
+def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Server]]:
+    """Three nodes. An indirect parameter gives them further arguments."""
+    arguments = getattr(request, "param", ())
     servers: list[Server] = []
     try:
         for name in ("n1", "n2", "n3"):
             (tmp_path / name).mkdir()
             join = ["--join", servers[0].peer] if servers else ["--bootstrap"]
-            servers.append(Server(tmp_path / name, "--name", name, "--peer-listen", ANY_PORT, *join, *node_arguments))
+            servers.append(Server(tmp_path / name, "--name", name, "--peer-listen", ANY_PORT, *join, *arguments))
             servers[-1].start()
         # A node gets no replicas until the leader of the catalog has reached it.
         cli(servers[0].address, "cluster", "health", "--exit-when-healthy", "--nodes=3", "--interval=100ms")
