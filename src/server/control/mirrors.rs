@@ -43,6 +43,16 @@ pub(crate) fn localize_source(source: &v1::StreamSource, (other, own): (&str, &s
     }
 }
 
+/// Removes the state of a newer cluster that a catalog replica of this cluster could drop. The replicas would then differ.
+fn storable(mut copy: pb::StreamCopy, level: u32) -> pb::StreamCopy {
+    if let Some(epoch) = &mut copy.epoch
+        && !Feature::PromotionGap.is_active(level)
+    {
+        epoch.gap_count = 0;
+    }
+    copy
+}
+
 impl StreamAdmin {
     /// Creates a mirror of another cluster's stream `original` and waits until its shards exist. `spec` must be normalised. The
     /// returned `bool` is true if the mirror already existed.
@@ -66,7 +76,7 @@ impl StreamAdmin {
             stream_id: original.stream_id.clone(),
             holds: holds::awaiting(&[], expected),
             spec: Some(spec),
-            copy: Some(copy),
+            copy: Some(storable(copy, self.local.view.feature_level())),
             inherited,
             ..pb::CreateStream::default()
         };
@@ -126,7 +136,7 @@ impl StreamAdmin {
         let set = pb::SetCopy {
             stream_id: stream.id.to_string(),
             base_revision: stream.revision.get(),
-            copy: Some(copy),
+            copy: Some(storable(copy, self.local.view.feature_level())),
         };
         let outcome = self.catalog.propose_as(origin, Op::SetCopy(set)).await?;
         if matches!(outcome, MetaOutcome::Rejected(MetaRejection::RevisionMismatch { .. })) {
@@ -153,7 +163,7 @@ impl StreamAdmin {
             base_revision: stream.revision.get(),
             aside_id: uuid::Uuid::now_v7().simple().to_string(),
             aside_name,
-            copy: Some(copy),
+            copy: Some(storable(copy, self.local.view.feature_level())),
             ..pb::SetAside::default()
         };
         let outcome = self
@@ -212,5 +222,23 @@ impl StreamAdmin {
             Err(Some(refusal)) => Err(AdminError::Refused(refusal)),
             Err(None) => Err(unexpected_response()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gap_count_of_another_cluster_is_stored_only_from_level_7() {
+        let copy = |gap_count| pb::StreamCopy {
+            epoch: Some(pb::WriterEpoch {
+                gap_count,
+                ..pb::WriterEpoch::default()
+            }),
+            ..pb::StreamCopy::default()
+        };
+        assert_eq!(storable(copy(2), 6), copy(0));
+        assert_eq!(storable(copy(2), 7), copy(2));
     }
 }

@@ -19,7 +19,7 @@ const OVERDUE_DELAY: Duration = Duration::from_millis(500);
 const ALTERNATIVE_DELAY: Duration = Duration::from_millis(500);
 
 impl Link {
-    /// Awaits a call to the connected node. Fails if the link abandons that node; the caller can then retry at once.
+    /// Awaits a call to the connected node. Fails if the link abandons that node; the caller can then retry immediately.
     pub(crate) async fn watch<T>(&self, call: impl Future<Output = T>) -> Result<T, CallError> {
         let abandoned = self.channels()?.abandoned;
         let mut call = pin!(abandoned.run_until_cancelled(call));
