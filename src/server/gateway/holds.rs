@@ -7,10 +7,15 @@
 //! A source can read a mirror, whose writer may be unknown to the source's cluster. The mirror's cluster therefore *relays*
 //! such a hold: it declares the hold to its origin as its own, and forwards the source's positions.
 //!
+//! A request that adds a source succeeds only if the hold is confirmed, or if there is no active link to ask. While the link is
+//! down, the source is not stored at all. A request for an existing source also checks the hold, but tolerates a link that
+//! stays down, because a lost cluster must not stop this one.
+//!
 //! A consumer cannot serve as a hold. The consumers of a work queue must not overlap, and a remote consumer would
 //! outlive a source that was removed during an outage.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +31,7 @@ use crate::control::Origin;
 use crate::control::view::StreamView;
 use crate::error::CallError;
 use crate::in_flight::InFlightCalls;
+use crate::link::Link;
 use crate::local::is_shared;
 use crate::model::StreamId;
 use crate::wire::holds::{HOLDS_MAX, Wanted, after_declaration};
@@ -287,10 +293,10 @@ impl Gateway {
             };
             let is_pending = match self.declare_remotely(&origin, relayed).await {
                 Ok(response) => response.is_pending,
-                Err(error) => matches!(
-                    error,
-                    CallError::Transport(_) | CallError::NoResponse(_) | CallError::Feed(_)
-                ),
+                Err(CallError::Status(_)) => false,
+                Err(_) => self
+                    .active_link(&origin)
+                    .is_some_and(|link| !link.is_lost(self.local.clock.now_us())),
             };
             if is_pending {
                 return true;
@@ -310,7 +316,14 @@ impl Gateway {
             ..pb::CompareCopiesRequest::default()
         });
         match timeout(DECLARATION_TIMEOUT, link.watch(client.compare_copies(request))).await {
-            Ok(response) => Ok(response??.into_inner()),
+            Ok(response) => match response? {
+                Ok(response) => Ok(response.into_inner()),
+                // A node that is starting or stopping has not rejected the declaration.
+                Err(status) if status.code() == tonic::Code::Unavailable && status.source().is_none() => {
+                    Err(CallError::NotResponding(cluster.to_owned()))
+                }
+                Err(status) => Err(status.into()),
+            },
             Err(_) => Err(CallError::NoResponse(DECLARATION_TIMEOUT)),
         }
     }
@@ -328,12 +341,60 @@ impl Gateway {
         response.map_err(|_| CallError::NoResponse(DECLARATION_TIMEOUT))
     }
 
+    /// Returns the link to `cluster`, unless it is paused or inbound only.
+    fn active_link(&self, cluster: &str) -> Option<Arc<Link>> {
+        self.links.get(cluster).filter(|link| !link.is_idle())
+    }
+
+    /// Returns the other clusters that must confirm the holds of `sources`. A local copy of a source shows whether it needs a
+    /// hold, and which cluster writes it.
+    fn confirming_clusters(&self, namespace: &str, sources: &[v1::StreamSource]) -> BTreeSet<String> {
+        let (view, own) = (self.local.control.view(), &self.local.cluster_name);
+        let mut clusters = BTreeSet::new();
+        for source in sources {
+            let is_local = source.cluster.is_empty() || source.cluster == *own || view.has_copy_of(namespace, source);
+            match view.stream(namespace, &source.stream) {
+                Some(local) if is_local => {
+                    if deletes_on_ack(&local.spec) {
+                        clusters.extend(local.lags_behind().map(str::to_owned));
+                    }
+                }
+                Some(_) | None => {
+                    clusters.insert(source.cluster.clone());
+                }
+            }
+        }
+        clusters.retain(|cluster| self.active_link(cluster).is_some());
+        clusters
+    }
+
+    /// Waits for the links to the clusters that must confirm the holds of `added`. Returns a cluster whose link stays down.
+    pub(super) async fn await_source_links(&self, namespace: &str, added: &[v1::StreamSource]) -> Option<String> {
+        if !self.has_holds() {
+            return None;
+        }
+        let deadline = Instant::now() + PLACEMENT_TIMEOUT;
+        for cluster in self.confirming_clusters(namespace, added) {
+            if let Some(link) = self.active_link(&cluster) {
+                link.try_again();
+            }
+            while self.active_link(&cluster).is_some_and(|link| !link.is_up()) {
+                if Instant::now() >= deadline {
+                    return Some(cluster);
+                }
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+        None
+    }
+
     /// Places the holds that a new or edited stream needs, without waiting for the catalog leader to do so. Returns false if
-    /// a reachable cluster has not confirmed them in time.
-    pub(super) async fn declare_sources_of(&self, stream: &StreamView) -> bool {
+    /// a reachable cluster, or the cluster of a source in `added`, has not confirmed them in time.
+    pub(super) async fn declare_sources_of(&self, stream: &StreamView, added: &[v1::StreamSource]) -> bool {
+        let required = self.confirming_clusters(&stream.spec.namespace, added);
         let own = self.local.cluster_name.as_str();
         let writers = Vec::from_iter(stream.spec.sources.iter().map(|source| self.writer_of(stream, source)));
-        let mut clusters = BTreeSet::from_iter(writers.iter().map(String::as_str));
+        let mut clusters = BTreeSet::from_iter(writers.iter().chain(&required).map(String::as_str));
         if deletes_on_ack(&stream.spec) {
             clusters.insert(own);
         }
@@ -342,7 +403,7 @@ impl Gateway {
         }
         let mut placements = Vec::new();
         for cluster in clusters {
-            placements.push(self.await_holds(stream, cluster));
+            placements.push(self.await_holds(stream, cluster, required.contains(cluster)));
         }
         !join_all(placements).await.contains(&false)
     }
@@ -359,13 +420,15 @@ impl Gateway {
         declared
     }
 
-    /// Repeats the declaration in `cluster` until the holds that `stream` needs are in force. An unreachable cluster counts as
-    /// a success, because it must not stop this one.
-    async fn await_holds(&self, stream: &StreamView, cluster: &str) -> bool {
-        let link = self.links.get(cluster);
-        let is_reachable = || cluster == self.local.cluster_name || link.as_ref().is_some_and(|link| link.is_up());
-        if !is_reachable() {
-            return true;
+    /// Repeats the declaration in `cluster` until the holds that `stream` needs are in force. A link that stays down counts as
+    /// a success, unless the confirmation `is_required`.
+    async fn await_holds(&self, stream: &StreamView, cluster: &str, is_required: bool) -> bool {
+        let link = self.active_link(cluster);
+        match &link {
+            Some(link) if !is_required && link.is_lost(self.local.clock.now_us()) => return true,
+            Some(link) => link.try_again(),
+            None if cluster != self.local.cluster_name => return true,
+            None => {}
         }
         let attempts = async {
             loop {
@@ -384,7 +447,7 @@ impl Gateway {
             }
         };
         let is_placed = timeout(PLACEMENT_TIMEOUT, attempts).await.is_ok();
-        is_placed || !is_reachable()
+        is_placed || (!is_required && link.is_some_and(|link| !link.is_up()))
     }
 
     /// Ends the holds of the clusters that may no longer copy this cluster's streams.

@@ -221,8 +221,16 @@ impl Links for Gateway {
         Box::pin(self.mirrors.barrier(stream, shards))
     }
 
-    fn place_holds<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, bool> {
-        Box::pin(self.declare_sources_of(stream))
+    fn place_holds<'a>(&'a self, stream: &'a StreamView, added: &'a [v1::StreamSource]) -> BoxFuture<'a, bool> {
+        Box::pin(self.declare_sources_of(stream, added))
+    }
+
+    fn unreachable_source<'a>(
+        &'a self,
+        namespace: &'a str,
+        added: &'a [v1::StreamSource],
+    ) -> BoxFuture<'a, Option<String>> {
+        Box::pin(self.await_source_links(namespace, added))
     }
 
     fn mirrored(&self) -> Vec<pb::MirroredShard> {

@@ -211,3 +211,11 @@ def test_a_new_source_fails_until_its_queue_has_the_hold(deployment):
     assert "NOT_SETTLED" in create("events")[1]
     eu.nodes[1].start()
     eventually(lambda: create("events")[0] == 200)
+
+    # A link that is down rejects a new source, but not an existing one.
+    eu.kill()
+    eventually(lambda: create("events")[0] == 200 and us.link_states() == ["LINK_STATE_DOWN"])
+    assert "CLUSTER_UNREACHABLE" in create("jobs")[1]
+    assert "all-jobs" not in us.run("stream ls")
+    us.run("gateway pause eu")
+    eventually(lambda: create("jobs")[0] == 200)

@@ -56,6 +56,8 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// cluster may be about to add its side of the link.
 const MIN_REJECTED_DELAY: Duration = Duration::from_secs(1);
 const MAX_REJECTED_DELAY: Duration = Duration::from_secs(60);
+/// Time after which a link that is down indicates the loss of the other cluster, and not of one of its nodes.
+const LOST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time after which a link that is connected to a fallback address tries its preferred address again.
 const PREFERRED_ADDRESS_DELAY: Duration = Duration::from_secs(60);
 /// Number of consecutive health checks in which the connected remote node must report that it is partitioned from its
@@ -183,6 +185,17 @@ impl Link {
 
     pub(super) fn is_up(&self) -> bool {
         self.state.lock().up.is_some()
+    }
+
+    /// Returns whether the link is paused or inbound only, so that it makes no attempt to connect.
+    pub(super) fn is_idle(&self) -> bool {
+        self.remote.paused || self.remote.addresses.is_empty()
+    }
+
+    /// Returns whether the link has been down for longer than a switch to another remote node takes.
+    pub(super) fn is_lost(&self, now_us: u64) -> bool {
+        let state = self.state.lock();
+        state.up.is_none() && state.since_us != 0 && now_us.saturating_sub(state.since_us) >= micros(LOST_TIMEOUT)
     }
 
     /// Makes a link that is down reconnect immediately, without waiting for its backoff delay.

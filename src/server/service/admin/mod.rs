@@ -9,6 +9,7 @@ mod durability;
 mod ensure;
 mod growth;
 mod held_locks;
+mod holds;
 pub(super) mod integrity;
 pub(super) mod mirrors;
 pub(super) mod quarantine;

@@ -11,6 +11,7 @@ use prost::{Message, length_delimiter_len};
 use super::declare::Declaration;
 use super::description::stream_of;
 use super::durability::{is_only_durability, needs_standby};
+use super::holds::{added_sources, check_holds};
 use super::stream_access::{is_visible, redact};
 use crate::admission::Admission;
 use crate::base::metric_names::QUOTA_REJECTIONS_TOTAL;
@@ -41,16 +42,6 @@ const PAGE: u32 = PAGE_SIZE_DEFAULT;
 const PAGE_MAX: u32 = PAGE_SIZE_MAX;
 /// Size of a page without its streams, which is mostly the next page token.
 const PAGE_OVERHEAD: usize = 1 << 10;
-
-/// Fails if the holds of a stream are not known to be in force.
-fn check_holds(has_holds: bool) -> Result<(), ServiceError> {
-    if has_holds {
-        return Ok(());
-    }
-    let message = "the settings are stored, but a source has not confirmed in time that it keeps acknowledged messages until \
-        they are copied; repeat the request";
-    Err(ServiceError::new(reason::NOT_SETTLED, message))
-}
 
 /// Handles requests that manage streams.
 pub struct StreamHandler {
@@ -109,6 +100,7 @@ impl StreamHandler {
                 return Ok(v1::CreateStreamResponse { stream, existed: true });
             }
         };
+        self.require_source_links(&spec).await?;
         let asks_for_standby = spec.is_mirrored();
         let spec = self.with_bucket_defaults(spec).await?;
         let spec = self.with_compaction_default(spec);
@@ -123,7 +115,8 @@ impl StreamHandler {
         if !existed {
             self.warn_if_duplicate(&stream);
         }
-        let has_holds = self.operations.place_holds(&stream).await;
+        let added = added_sources(&stream.spec, existed.then_some(&*stream));
+        let has_holds = self.operations.place_holds(&stream, &added).await;
         self.announce(reservation, &stream).await;
         check_holds(has_holds)?;
         // A level that an operator or a failover has lowered does not count, because programs must be able to start.
@@ -242,6 +235,10 @@ impl StreamHandler {
         self.require_update(context, &spec, &paths).await?;
         self.check_held_locks(&spec, &paths).await?;
         self.check_growth(&spec, &paths).await?;
+        let edits_sources = paths.iter().any(|path| path == "sources");
+        if edits_sources {
+            self.require_source_links(&spec).await?;
+        }
         let has_new_standby = self.update_standby(&mut spec, &mut paths).await?;
         let old = self.broker.stream(&spec.namespace, &spec.name).ok();
         if old.as_ref().is_some_and(|stream| stream.is_restoring()) {
@@ -261,8 +258,8 @@ impl StreamHandler {
             .await
             .map_err(|error| redact(context, &namespace, error))
             .map_err(|error| self.resolver.with_cluster_hint(error, &namespace, &name))?;
-        let edits_sources = paths.iter().any(|path| path == "sources");
-        let has_holds = !edits_sources || self.operations.place_holds(&stream).await;
+        let added = added_sources(&stream.spec, old.as_deref());
+        let has_holds = !edits_sources || self.operations.place_holds(&stream, &added).await;
         if paths.iter().any(|path| path == "shards") {
             self.extend_consumers(&stream)
                 .await
@@ -347,7 +344,8 @@ impl StreamHandler {
             .map_err(|error| redact(context, &request.namespace, error))?;
         self.warn_if_duplicate(&stream);
         self.announce(reservation, &stream).await;
-        let stream = self.complete_activation(stream, context).await?;
+        let added = stream.spec.sources.clone();
+        let stream = self.complete_activation(stream, &added, context).await?;
         Ok(v1::UndeleteStreamResponse {
             stream: Some(self.describe(&stream).await),
         })
@@ -358,9 +356,10 @@ impl StreamHandler {
     pub(crate) async fn complete_activation(
         &self,
         stream: Arc<StreamView>,
+        added: &[v1::StreamSource],
         context: &RequestContext,
     ) -> Result<Arc<StreamView>, ServiceError> {
-        let has_holds = self.operations.place_holds(&stream).await;
+        let has_holds = self.operations.place_holds(&stream, added).await;
         let stream = self.enforce_policy(stream, context).await?;
         check_holds(has_holds)?;
         Ok(stream)

@@ -464,7 +464,8 @@ impl BackupHandler {
             self.control.streams().end_restoring(&stream, origin).await?;
         }
         let stream = self.settled(&stream).await?;
-        let stream = self.streams.complete_activation(stream, context).await?;
+        // No source counts as added, because a restore must succeed after the loss of a source's cluster.
+        let stream = self.streams.complete_activation(stream, &[], context).await?;
         Ok(v1::FinishRestoreResponse {
             stream: self.streams.describe_all(&[&stream]).await.pop(),
         })
