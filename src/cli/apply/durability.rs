@@ -1,5 +1,5 @@
-//! Checks that the standbys have what a file declares. The plan cannot tell, because it compares only the writer's settings.
-//! Those already include an edit that has failed with `NOT_SETTLED`.
+//! Checks that the standbys and the sources have applied what a file declares. The plan cannot tell, because it compares only the
+//! writer's settings. Those already include an edit that has failed with `NOT_SETTLED`.
 
 use std::collections::BTreeSet;
 
@@ -22,17 +22,35 @@ fn declared_streams(file: &File) -> BTreeSet<String> {
     names
 }
 
-/// Fails if a failover would undo a part of the file. Only warns if an operator or a failover has lowered a level.
+/// Fails if a failover would undo a part of the file, or if a source has not confirmed its hold. Only warns if an operator or
+/// a failover has lowered a level.
 pub(super) async fn check(client: &Client, file: &File) -> Result<(), Failure> {
     let declared = declared_streams(file);
     for (name, stream) in streams(client).await? {
         let is_mirrored = stream.spec.as_ref().is_some_and(StreamSpec::is_mirrored);
-        if is_mirrored && stream.written_in.is_empty() && declared.contains(&name) {
+        if !stream.written_in.is_empty() || !declared.contains(&name) {
+            continue;
+        }
+        let checked = check_sources(client, &stream).await;
+        checked.map_err(|failure| failure.context(format!("stream {name}")))?;
+        if is_mirrored {
             let checked = check_stream(client, stream).await;
             checked.map_err(|failure| failure.context(format!("stream {name}")))?;
         }
     }
     Ok(())
+}
+
+/// Repeats the creation of a stream with sources, which changes nothing but waits for their holds.
+async fn check_sources(client: &Client, stream: &Stream) -> Result<(), Failure> {
+    let Some(spec) = stream.spec.as_ref().filter(|spec| !spec.sources.is_empty()) else {
+        return Ok(());
+    };
+    match client.create_stream(spec.clone()).await {
+        // A user who may not add these sources has not added them with this file.
+        Err(error) if !error.is_access_denied() => Err(error.into()),
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 async fn check_stream(client: &Client, stream: Stream) -> Result<(), Failure> {

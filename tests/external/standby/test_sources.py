@@ -2,6 +2,7 @@
 
 import json
 import re
+from concurrent.futures import ThreadPoolExecutor
 
 from deployment import create_stream, eventually
 from mainstem import Source
@@ -195,7 +196,7 @@ def test_a_queue_keeps_its_jobs_for_a_stream_that_copies_its_mirror(deployment):
     eventually(lambda: is_empty(eu, "jobs"))
 
 
-def test_a_new_source_fails_until_its_queue_has_the_hold(deployment):
+def test_a_new_source_fails_until_its_queue_has_the_hold(deployment, tmp_path):
     eu, us = deployment.add("eu", nodes=3), deployment.add("us")
     eu.client.create_stream("clicks")
     eu.client.create_stream("events", retention="interest")
@@ -209,6 +210,11 @@ def test_a_new_source_fails_until_its_queue_has_the_hold(deployment):
     assert create("clicks")[0] == 200
     eventually(lambda: us.link_states() == ["LINK_STATE_UP"])
     assert "NOT_SETTLED" in create("events")[1]
+    (tmp_path / "streams.toml").write_text('[streams.all-events]\nsources = ["eu:events"]\n')
+    repeats = [f"apply {tmp_path}/streams.toml", "stream undelete all-events"]
+    with ThreadPoolExecutor() as pool:
+        for output in pool.map(lambda command: us.run(command, succeeds=False), repeats):
+            assert "NOT_SETTLED" in output
     eu.nodes[1].start()
     eventually(lambda: create("events")[0] == 200)
 

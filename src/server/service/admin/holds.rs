@@ -28,6 +28,16 @@ pub(super) fn added_sources(spec: &v1::StreamSpec, old: Option<&StreamView>) -> 
 }
 
 impl StreamHandler {
+    /// Fails if an earlier attempt may have undeleted the stream, and its holds are still unconfirmed.
+    pub(super) async fn check_undeleted(&self, request: &v1::UndeleteStreamRequest) -> Result<(), ServiceError> {
+        let namespace = namespace_or_default(&request.namespace);
+        let Some(stream) = self.broker.view().stream(namespace, &request.name) else {
+            return Ok(());
+        };
+        let sources = &stream.spec.sources;
+        check_holds(sources.is_empty() || self.operations.place_holds(&stream, sources).await)
+    }
+
     /// Fails if `spec` adds a source whose cluster is unreachable. This precedes the change, because a repeated request would
     /// treat a stored source as an existing one, and succeed without its hold.
     pub(super) async fn require_source_links(&self, spec: &v1::StreamSpec) -> Result<(), ServiceError> {

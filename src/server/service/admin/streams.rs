@@ -330,6 +330,7 @@ impl StreamHandler {
                 format!("{id:?} is not a stream id: expected 32 hex digits"),
             ));
         }
+        self.check_undeleted(&request).await?;
         let reservation = self.reserve_removed(context, &request).await?;
         let stream = self
             .control

@@ -24,6 +24,7 @@ use super::piece::{PieceError, Planner, Step, consumers_in};
 use super::proposed_tails::ProposedTail;
 use super::{BackupHandler, bad_request};
 use crate::access::Rate;
+use crate::admin::holds::check_holds;
 use crate::admin::stream_access::redact;
 use crate::base::blocking::run_blocking;
 use crate::base::boxed;
@@ -248,6 +249,10 @@ impl BackupHandler {
                 .await?;
         }
         let stream = self.settled(&stream).await?;
+        if !stream.is_restoring() {
+            // The call that finished the restore may have failed to confirm the holds.
+            check_holds(self.streams.operations.place_holds(&stream, &[]).await)?;
+        }
         let positions = self.positions(&stream).await?;
         let enabled = disable_settings(&mut stream.spec.clone());
         disabled_settings.retain(|path| !enabled.contains(path));
