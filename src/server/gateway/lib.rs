@@ -221,6 +221,10 @@ impl Links for Gateway {
         Box::pin(self.mirrors.barrier(stream, shards))
     }
 
+    fn is_chained<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, bool> {
+        Box::pin(self.mirrors.is_chained(stream))
+    }
+
     fn place_holds<'a>(&'a self, stream: &'a StreamView, added: &'a [v1::StreamSource]) -> BoxFuture<'a, bool> {
         Box::pin(self.declare_sources_of(stream, added))
     }

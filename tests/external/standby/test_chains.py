@@ -71,6 +71,25 @@ def test_idle_reader_fails_if_the_mirror_in_the_middle_is_stale(deployment, chai
             list(frames)
 
 
+def test_idle_reader_fails_if_its_origin_becomes_a_stale_mirror(deployment, chain):
+    eu, us, ap = chain
+    eu.client.create_stream("orders")
+    eu.client.publish("orders.a", "first")
+    eventually(lambda: us.payloads("orders") == ["first"])
+    us.run("mirror promote orders")
+    ap.run("mirror create orders --from us")
+    ap.run("gateway pause eu")
+    eventually(lambda: ap.payloads("orders") == ["first"])
+    with grpc.insecure_channel(ap.address) as channel:
+        frames = DecodedServiceStub(channel).Tail(TailRequest(stream="orders"), timeout=30)
+        next(frames)
+        eventually(lambda: eu.run("mirror promote orders") is not None)
+        us.run("gateway pause eu")
+        eu.client.publish("orders.a", "unseen")
+        with pytest.raises(grpc.RpcError, match="may be out of date"):
+            list(frames)
+
+
 def test_producer_of_a_placeholder_is_remembered(deployment, chain):
     eu, _, ap = chain
     start_backlog(deployment, chain, allow_rollup=True, max_messages=FILLERS)

@@ -65,6 +65,9 @@ pub trait Links: Send + Sync + 'static {
         shards: Vec<u32>,
     ) -> BoxFuture<'a, Result<bool, BarrierError>>;
 
+    /// Returns whether the origin of a mirror is itself a mirror. Returns false if the origin does not respond promptly.
+    fn is_chained<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, bool>;
+
     /// Waits until a stream that was just activated or edited keeps its messages for its readers, and its sources keep theirs
     /// for it. Returns false if a cluster has not confirmed that in time. An unreachable cluster counts only for the sources
     /// in `added`.
@@ -230,6 +233,14 @@ impl Operations {
         let origin = stream.lags_behind().unwrap_or_default();
         let links = self.links().map_err(|error| BarrierError::unreachable(origin, error))?;
         links.mirror_barrier(stream, shards).await
+    }
+
+    /// See [`Links::is_chained`].
+    pub async fn is_chained(&self, stream: &StreamView) -> bool {
+        let Ok(links) = self.links() else {
+            return false;
+        };
+        links.is_chained(stream).await
     }
 
     /// See [`Links::place_holds`].

@@ -2,8 +2,9 @@
 //! has reached it. The messages therefore cross the link only once, and the link needs no further right.
 //!
 //! Forwarding the read would send every message over the link once per reader, and would need the user's grants in the
-//! writer's cluster. A session runs this barrier once. After that, its heartbeats only check that the link is up.
-//! The link to an origin that is itself a mirror says nothing about the writer, so such a session repeats the barrier.
+//! writer's cluster. A session runs this barrier once. After that, its heartbeats check that the link is up, and that the origin
+//! is still the writer. The link to an origin that is itself a mirror says nothing about the writer, so such a session repeats
+//! the barrier.
 
 use std::time::Duration;
 
@@ -25,6 +26,19 @@ use crate::wire::internal as pb;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that a read then waits for the mirror.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that a heartbeat waits for the origin's role. The heartbeat must still arrive within the clients' read timeouts.
+const ROLE_TIMEOUT: Duration = Duration::from_millis(750);
+
+fn probe_request(stream: &StreamView, shard: u32) -> pb::FollowRequest {
+    pb::FollowRequest {
+        stream_id: stream.id.to_string(),
+        shard,
+        from: BEYOND_TAIL,
+        probe: true,
+        deleted_from: Some(BEYOND_TAIL),
+        ..pb::FollowRequest::default()
+    }
+}
 
 /// Returns whether a mirror has the messages and the deletions of the writer's state `frame`.
 fn has_reached(at: &Positions, frame: &pb::FollowFrame) -> bool {
@@ -49,16 +63,21 @@ impl Mirrors {
         Ok(try_join_all(Vec::from_iter(barriers)).await?.contains(&true))
     }
 
+    /// Returns whether the origin reports that a third cluster writes the stream.
+    pub(crate) async fn is_chained(&self, stream: &StreamView) -> bool {
+        let origin = stream.lags_behind().unwrap_or_default();
+        let probe = self.links.first_frame(origin, probe_request(stream, 0));
+        let Ok(Ok(frame)) = timeout(ROLE_TIMEOUT, probe).await else {
+            return false;
+        };
+        frame
+            .copy
+            .is_some_and(|copy| !copy.writer.is_empty() && copy.writer != self.local.cluster_name)
+    }
+
     async fn shard_barrier(&self, stream: &StreamView, shard: u32) -> Result<bool, BarrierError> {
         let origin = stream.lags_behind().unwrap_or_default();
-        let request = pb::FollowRequest {
-            stream_id: stream.id.to_string(),
-            shard,
-            from: BEYOND_TAIL,
-            probe: true,
-            deleted_from: Some(BEYOND_TAIL),
-            ..pb::FollowRequest::default()
-        };
+        let request = probe_request(stream, shard);
         let frame = timeout(RESPONSE_TIMEOUT, self.links.probe_writer(origin, request)).await;
         let frame = frame.unwrap_or(Err(CallError::NoResponse(RESPONSE_TIMEOUT)));
         if let Err(CallError::Status(cause)) = frame {

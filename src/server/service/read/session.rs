@@ -288,6 +288,12 @@ impl Session {
     async fn send_heartbeat(&mut self, tail_check: &mut TailCheck, output: &Output) -> Result<(), End> {
         end_if_stalled(output)?;
         self.handler.check_link(&self.context, &self.stream, self.consistency)?;
+        // A promotion can turn the origin into a mirror at any time.
+        if !self.is_chained
+            && let Some(stream) = self.handler.broker.view().stream_by_id(self.stream.id)
+        {
+            self.is_chained = self.handler.is_chained(&self.context, &stream, self.consistency).await;
+        }
         if self.is_chained
             && let Some(stream) = self.handler.broker.view().stream_by_id(self.stream.id)
             && let Ok(shards) = self.accesses()

@@ -51,6 +51,16 @@ impl ReadHandler {
         result.map_err(|error| error_of(stream, &error))
     }
 
+    /// Returns whether a read must consult the writer, and the stream's origin is itself a mirror.
+    pub(super) async fn is_chained(
+        &self,
+        context: &RequestContext,
+        stream: &StreamView,
+        consistency: Consistency,
+    ) -> bool {
+        origin_to_ask(context, stream, consistency).is_some() && self.resolver.operations.is_chained(stream).await
+    }
+
     /// Fails if an idle session at a mirror has lost its link, and so cannot tell an idle writer from an unreachable one.
     pub(super) fn check_link(
         &self,
