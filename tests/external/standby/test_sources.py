@@ -207,7 +207,7 @@ def test_a_new_source_fails_until_its_queue_has_the_hold(deployment, tmp_path):
         spec = {"name": f"all-{source}", "sources": [{"cluster": "eu", "stream": source}]}
         return us.http("POST", "/mainstem.v1.StreamService/CreateStream", json.dumps({"spec": spec}))
 
-    assert create("clicks")[0] == 200
+    eventually(lambda: create("clicks")[0] == 200)
     eventually(lambda: us.link_states() == ["LINK_STATE_UP"])
     assert "NOT_SETTLED" in create("events")[1]
     (tmp_path / "streams.toml").write_text('[streams.all-events]\nsources = ["eu:events"]\n')
