@@ -166,8 +166,8 @@ class Deployment:
         self._proxies: dict[Server, Proxy] = {}
         self._routes: dict[tuple[Server, Server], Route] = {}
 
-    def add(self, name: str, *flags: str, nodes: int = 1, binary: str | None = None) -> Region:
-        """Starts a region, and links it to all others."""
+    def add(self, name: str, *flags: str, nodes: int = 1, binary: str | None = None, linked: bool = True) -> Region:
+        """Starts a region, and by default links it to all others."""
         region = Region(name, binary or program())
         for index in range(1, nodes + 1):
             folder = self.folder / f"{name}{index}"
@@ -180,7 +180,8 @@ class Deployment:
             region.nodes.append(node)
         self.regions.append(region)
         region.start()
-        self.link(region)
+        if linked:
+            self.link(region)
         return region
 
     def link(self, region: Region, *, renew: bool = False) -> None:

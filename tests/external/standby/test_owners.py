@@ -242,6 +242,7 @@ def test_owners_outlast_a_failback_and_the_retirement_of_their_region(regions, t
         eventually(lambda: payloads(standby, "copy") == ["home", "retired"])
         assert "eu-bob owns source" in us.run("stream info copy")
         assert_ticks(standby)
+        us.run("grant eu-bob publish restored")
         assert_ticks(standby, "restored")
         us.run("revoke eu-bob read payments")
         assert "PAUSED" in us.run("stream info copy")
@@ -280,7 +281,7 @@ def test_a_source_that_a_failover_renamed_is_still_the_declared_source(deploymen
         us.run(f"backup run nightly --users --to {tmp_path}/backup")
         assert "eu/bob owns source us:payments" in us.run("stream edit copy --source us:payments")
 
-    other = deployment.add("other")
+    other = deployment.add("other", linked=False)
     with close(other, tmp_path) as admin:
         other.run(f"backup restore --all --users --adopt-users eu --keep-settings --from {tmp_path}/backup")
         assert "eu-bob owns source payments" in other.run("stream info copy")
