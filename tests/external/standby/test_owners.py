@@ -89,6 +89,18 @@ def test_a_promotion_resumes_no_paused_source(regions, tmp_path):
         assert payloads(standby, "copy") == []
 
 
+def test_a_namesake_is_not_a_copy_of_a_source(regions, tmp_path):
+    eu, us = regions
+    us.run("stream create events")
+    eu.run("stream create events")
+    with close(eu, tmp_path), create_user(eu, tmp_path, "bob", "read events", "manage copy") as bob:
+        eu.run("stream create copy --source us:events")
+        eu.key_file = tmp_path / "bob"
+        assert "operate" in eu.run("stream adopt copy", succeeds=False)
+        bob.update_stream("copy", sources=[Source("events")])
+        assert "bob owns source events" in eu.run("stream info copy")
+
+
 def test_republish_pauses_while_its_owner_may_not_publish(deployment, tmp_path):
     eu = deployment.add("eu", "--nats-listen", "127.0.0.1:0")
     eu.run("stream create payments")

@@ -211,17 +211,18 @@ impl View {
         let Some(local) = self.stream(namespace, &source.stream) else {
             return false;
         };
-        let copy = local.copy.as_ref();
-        if source.cluster.is_empty() || copy.is_some_and(|copy| copy.detached) {
+        let Some(copy) = local.copy.as_ref().filter(|copy| !copy.detached) else {
             return false;
-        }
-        // In the stream's home cluster, only the policy shows where its copies are.
+        };
+        // A policy also covers an unrelated stream with the same name, so it counts only after a failback.
+        let has_returned = copy.first_origin.is_empty() && copy.epoch.is_some();
         let is_protected = |record: pb::ClusterRecord| {
             let resource = Resource::Stream(namespace, &source.stream);
             let remote = record.remotes.iter().find(|remote| remote.name == source.cluster);
             remote.is_some_and(|remote| LinkScope::new(&record, remote).protects(resource))
         };
-        copy.is_some_and(|copy| copy.first_origin == source.cluster) || self.cluster().is_some_and(is_protected)
+        !source.cluster.is_empty()
+            && (copy.first_origin == source.cluster || (has_returned && self.cluster().is_some_and(is_protected)))
     }
 
     /// Fails if the owner of a source may no longer read it.
