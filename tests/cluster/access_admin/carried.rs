@@ -266,6 +266,12 @@ async fn token_selects_a_carried_user_once_the_issuer_lists_its_home() {
         assert!(lockouts(&us, &key, "eu", false).await.contains(&group));
         assert_eq!(lockouts(&us, &key, "eu", true).await.contains(&group), is_missing_here);
     }
+    eu_admin.run("user create oncall --no-key --token sso:groups=ops");
+    retry(&us_admin, "user info eu/oncall").await;
+    let operator = us_admin.with_key(&provider.sign("olga", serde_json::json!({"groups": ["ops"]})));
+    assert_eq!(operator.who_am_i().await.unwrap(), "sso:olga");
+    eu_admin.run("user rm oncall --yes");
+
     eu_admin.run("issuer rm sso --yes");
     wait_for_login(&shop, "BAD_CREDENTIAL").await;
     eu_admin.run(&format!("{add_issuer} --yes"));

@@ -57,6 +57,12 @@ fn index_keys(user: &UserView) -> impl Iterator<Item = &str> {
     credentials.flat_map(|held| [held.id.as_str()].into_iter().chain(certificate_name(held)))
 }
 
+fn has_protected_grant(user: &UserView, home: &LinkScope) -> bool {
+    user.grants
+        .iter()
+        .any(|grant| home.protected_parts(grant).next().is_some())
+}
+
 impl Copies {
     fn holders<'a>(&'a self, key: &str) -> &'a [Arc<UserView>] {
         self.holders.get(key).map_or(&[][..], Vec::as_slice)
@@ -122,12 +128,17 @@ impl AccessView {
     pub(super) fn carried(&self, name: &str) -> Option<(&Arc<UserView>, &Arc<LinkScope>)> {
         let home = self.sharing_link(split_user_name(name).0?)?;
         let user = &self.copies.users.get(name)?.user;
-        let has_grant = user
-            .grants
-            .iter()
-            .any(|grant| home.protected_parts(grant).next().is_some());
         let mut matches = user.record.credentials.iter().filter_map(token_match);
-        (has_grant || matches.any(|token| self.shares_issuer(&home.cluster, token))).then_some((user, home))
+        (has_protected_grant(user, home) || matches.any(|token| self.shares_issuer(&home.cluster, token)))
+            .then_some((user, home))
+    }
+
+    /// Returns whether a user is carried only because of a token match, and has no settings in this cluster.
+    pub fn is_carried_without_grant(&self, name: &str) -> bool {
+        self.user(name).is_none()
+            && self
+                .carried(name)
+                .is_some_and(|(user, home)| !has_protected_grant(user, home))
     }
 
     /// Returns whether a token match of a user of the cluster `home` applies here.

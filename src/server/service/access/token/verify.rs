@@ -241,7 +241,7 @@ impl Token {
         let issuer = issuer.ok_or_else(|| TokenError::UnknownIssuer(shortened(&self.url)))?;
         self.check_settings(issuer)?;
         let groups = BTreeSet::from_iter(texts(&self.claims, issuer.groups_claim_or_default()));
-        let selection = match self.find_user(access, &groups)? {
+        let selection = match self.find_user(access, issuer, &groups)? {
             Some(selection) => selection,
             None => self.find_roles(issuer, &groups)?,
         };
@@ -260,12 +260,25 @@ impl Token {
 
     /// The first claim with a match decides, even if its user is disabled. Disabling a person's user therefore also
     /// withdraws the rights of the person's groups.
-    fn find_user(&self, access: &AccessView, groups: &BTreeSet<&str>) -> Result<Option<Selection>, TokenError> {
+    fn find_user(
+        &self,
+        access: &AccessView,
+        issuer: &v1::Issuer,
+        groups: &BTreeSet<&str>,
+    ) -> Result<Option<Selection>, TokenError> {
         let holder = |claim: &str, value: &str| access.token_holder(&self.token_match(claim, value));
         let personal = holder(CLAIM_SUBJECT, &self.subject).or_else(|| holder(CLAIM_EMAIL, &self.email));
         let mut matches = Vec::from_iter(personal);
         if matches.is_empty() {
             matches.extend(groups.iter().filter_map(|group| holder(CLAIM_GROUPS, group)));
+            // A group's user in a linked cluster must not lock out this cluster's operators.
+            if issuer
+                .group_roles
+                .iter()
+                .any(|given| groups.contains(given.group.as_str()))
+            {
+                matches.retain(|(user, _)| !access.is_carried_without_grant(user.name()));
+            }
         }
         // A linked cluster must not be able to make the token of a local user ambiguous.
         if matches.iter().any(|(user, _)| !user.name().contains('/')) {
