@@ -299,3 +299,25 @@ def test_a_source_that_a_failover_renamed_is_still_the_declared_source(deploymen
         assert "eu-bob owns source payments" in other.run("stream info copy")
         admin.publish("payments", "restored")
         eventually(lambda: payloads(admin, "copy") == ["restored"])
+
+
+def test_a_restored_schedule_does_not_run_as_a_namesake(deployment, regions, tmp_path):
+    eu, us = regions
+    eu.run("gateway add us --share names,users")
+    us.run("gateway add eu --share names,users")
+    eu.run("stream create jobs --allow-schedules")
+    with close(eu, tmp_path), close(us, tmp_path), create_user(eu, tmp_path, "bob", "publish jobs") as bob:
+        bob.publish("jobs.schedule", every=1, target="jobs.ticks")
+    us.run("user create bob --no-key --publish jobs")
+    eventually(lambda: "eu/bob" in us.run("user ls"))
+    eventually(lambda: "jobs.schedule" in us.run("stream subjects jobs", succeeds=None))
+    us.run(f"backup run nightly --users --to {tmp_path}/backup")
+
+    deployment.folder = tmp_path / "rebuilt"
+    deployment.folder.mkdir()
+    rebuilt = deployment.add("eu", linked=False)
+    with close(rebuilt, deployment.folder) as admin:
+        rebuilt.run(f"backup restore jobs --users --adopt-users eu --keep-settings --from {tmp_path}/backup")
+        assert_ticks(admin)
+        rebuilt.run("user edit eu-bob --disable")
+        eventually(lambda: "the schedule jobs.schedule of stream jobs is paused" in health(rebuilt))

@@ -283,18 +283,22 @@ impl View {
             Resource::Stream(&stream.spec.namespace, &stream.spec.name),
         );
         let is_own = |cluster: &str| self.cluster().is_some_and(|own| own.cluster_name == cluster);
+        if access.mode() != AccessMode::Closed {
+            return true;
+        }
+        let may_publish = |user: &str| is_granted(&access, user, Action::Publish, resource, &owner.target);
         // A mirrored or restored schedule has the name from its header.
-        let user = match split_user_name(&owner.user) {
+        match split_user_name(&owner.user) {
             (Some(cluster), name) if is_own(cluster) => {
                 let name = name.trim_end_matches('/');
-                match access.user(name) {
-                    Some(_) => name,
-                    None => access.successor(owner.user.trim_end_matches('/')).unwrap_or(name),
+                // The header may be from an earlier cluster with this name. If it fits two users, both need the right.
+                match access.successor(owner.user.trim_end_matches('/')) {
+                    Some(successor) => may_publish(successor) && (access.user(name).is_none() || may_publish(name)),
+                    None => may_publish(name),
                 }
             }
-            _ => current_name(&access, &owner.user),
-        };
-        access.mode() != AccessMode::Closed || is_granted(&access, user, Action::Publish, resource, &owner.target)
+            _ => may_publish(current_name(&access, &owner.user)),
+        }
     }
 
     /// Describes the settings of a stream that have an owner.
