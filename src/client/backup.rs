@@ -247,8 +247,7 @@ impl Client {
     /// Returns the users with the hashes of their keys, the roles, the issuers and the namespace quotas. Needs the action
     /// `backup`.
     pub async fn export_access(&self) -> Result<v1::AccessBackup, ClientError> {
-        let (users, mut carried_users) = (self.export_users(false).await?, self.export_users(true).await?);
-        carried_users.retain(|user| !user.credentials.is_empty());
+        let (users, carried_users) = (self.export_users(false).await?, self.export_users(true).await?);
         let mut roles = self.list_roles().await?;
         roles.retain(|role| !role.built_in);
         let quotas = self.namespace_quotas().await?.into_iter();

@@ -231,6 +231,8 @@ def test_owners_outlast_a_failback_and_the_retirement_of_their_region(regions, t
         create_user(eu, tmp_path, "bob", "read payments", "manage,read copy", "publish jobs") as at_home,
         Client(us.address, key_file=tmp_path / "bob") as bob,
     ):
+        eu.run("user create carl --no-key --read payments")
+        eu.run(f"key create carl --expires 2s --key-out {tmp_path}/carl")
         admin.create_stream("copy")
         admin.create_stream("jobs", allow_schedules=True)
         at_home.publish("jobs.schedule", every=1, target="jobs.ticks")
@@ -248,7 +250,10 @@ def test_owners_outlast_a_failback_and_the_retirement_of_their_region(regions, t
         us.run("region failover --from eu --yes")
         us.run(f"backup run nightly --to {tmp_path}/backup")
         us.run(f"backup restore jobs --from {tmp_path}/backup --as restored --keep-settings")
-        us.run("region adopt --from eu --users --yes")
+        us.key_file, admin_key = tmp_path / "carl", us.key_file
+        eventually(lambda: "expired" in us.run("user whoami", succeeds=None))
+        us.key_file = admin_key
+        assert "adopted user carl" in us.run("region adopt --from eu --users --yes")
         us.run("gateway rm eu --yes")
         standby.publish("payments", "retired")
         eventually(lambda: payloads(standby, "copy") == ["home", "retired"])

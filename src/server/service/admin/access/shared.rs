@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use mainstem_protocol::feature::Feature;
+
 use super::AccessHandler;
 use crate::access::Failover;
 use crate::base::reason;
@@ -51,6 +53,14 @@ fn missing_issuer<'a>(access: &AccessView, user: &'a v1::User) -> Option<&'a str
     matches
         .map(|token| token.issuer.as_str())
         .find(|name| access.issuer(name).is_none())
+}
+
+/// Returns whether the carried user `name` has already become a local user.
+fn is_adopted(access: &AccessView, name: &str) -> bool {
+    [split_user_name(name).1.to_owned(), name.replace('/', "-")]
+        .iter()
+        .filter_map(|local| access.user(local))
+        .any(|user| user.record.former_names.iter().any(|former| former == name))
 }
 
 /// Returns whether a credential is unexpired, or a token match. Without an expired match, its tokens would select a group.
@@ -218,7 +228,13 @@ impl AccessHandler {
             // Read each user just before its creation, so that a key that was revoked in the meantime is not adopted.
             let access = view.access();
             let user = access.effective_user(&name).unwrap_or_default();
+            let had_credentials = !user.credentials.is_empty();
             let mut user = restorable(access.without_roles(user), self.admission.now_us());
+            // A user whose keys have all expired may still own sources and schedules.
+            let is_possible_owner = had_credentials
+                && user.credentials.is_empty()
+                && Feature::Owners.is_active(view.feature_level())
+                && !is_adopted(&access, &name);
             // The carried user keeps the keys that this cluster gave to it.
             user.credentials.retain(|held| access.credential(&held.id).is_none());
             split_user_name(&name).1.clone_into(&mut user.name);
@@ -226,7 +242,7 @@ impl AccessHandler {
                 user.name = name.replace('/', "-");
             }
             user.former_names.push(name);
-            if !user.credentials.is_empty() {
+            if is_possible_owner || !user.credentials.is_empty() {
                 self.create_local_user(context, user, &mut response).await?;
             }
         }

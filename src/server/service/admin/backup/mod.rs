@@ -84,9 +84,10 @@ impl BackupHandler {
         let access = self.control.view().access();
         let (mut response, mut bytes) = (v1::ExportUsersResponse::default(), 0);
         let users: Box<dyn Iterator<Item = v1::User>> = if request.carried {
+            // An expired key counts, because its user may still own sources and schedules.
             let all = access
                 .effective_users_after(&request.page_token)
-                .filter(|user| user.name.contains('/'));
+                .filter(|user| user.name.contains('/') && !user.credentials.is_empty());
             Box::new(
                 all.map(|user| super::access::shared::restorable(access.without_roles(user), self.admission.now_us())),
             )
