@@ -263,6 +263,11 @@ def test_owners_outlast_a_failback_and_the_retirement_of_their_region(regions, t
         assert_ticks(standby, "restored")
         us.run("revoke eu-bob read payments")
         assert "PAUSED" in us.run("stream info copy")
+        eventually(lambda: "the right to read payments" in health(us))
+
+        us.run("stream rm payments --now --yes")
+        us.run("stream create payments")
+        assert "eu-bob owns source payments; PAUSED" in us.run("stream edit copy --source payments")
 
 
 def test_a_schedule_keeps_its_owner_in_a_cluster_with_another_name(deployment, tmp_path):

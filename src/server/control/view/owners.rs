@@ -128,7 +128,11 @@ impl View {
                 Some(current) => {
                     // Another name for the same source must not resume it under a new owner.
                     let mut removed = current.spec.sources.iter().filter(|old| !spec.sources.contains(old));
-                    match removed.find(|old| self.is_same_source(&current.spec.namespace, old, source)) {
+                    let is_renamed = |old: &v1::StreamSource| {
+                        self.is_same_source(&current.spec.namespace, old, source)
+                            || self.replaces_retired_source(current, old, source)
+                    };
+                    match removed.find(|old| is_renamed(old)) {
                         Some(renamed) => current.source_owner(renamed),
                         None => current.source_owner(source).or(caller),
                     }
@@ -238,12 +242,12 @@ impl View {
             || source.cluster.is_empty() || self.cluster().is_some_and(|own| own.cluster_name == source.cluster);
         let resource = Resource::Stream(&stream.spec.namespace, &source.stream);
         let may_read = is_granted(&access, user, Action::Read, resource, &source.filter);
-        if is_local() {
+        if !is_local() && is_operator(&access, user) {
+            Ok(())
+        } else if is_local() || is_at_home || self.has_copy_of(&stream.spec.namespace, source) {
             may_read.ok_or_else(|| Paused::new(stream, user, format!("read {}", source.stream)))
         } else {
-            let may_copy = is_operator(&access, user)
-                || (may_read && (is_at_home || self.has_copy_of(&stream.spec.namespace, source)));
-            may_copy.ok_or_else(|| Paused::new(stream, user, format!("use the link to {}", source.cluster)))
+            Err(Paused::new(stream, user, format!("use the link to {}", source.cluster)))
         }
     }
 

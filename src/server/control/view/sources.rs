@@ -30,6 +30,15 @@ impl View {
         a == b || (without_cluster(a) == without_cluster(b) && is_here(a) && is_here(b))
     }
 
+    /// Returns whether `new` is the name that the source `old` had in the retired cluster from which `stream` has moved.
+    pub(super) fn replaces_retired_source(&self, stream: &StreamView, old: &StreamSource, new: &StreamSource) -> bool {
+        stream.moved_from() == Some(old.cluster.as_str())
+            && without_cluster(old) == *new
+            && self
+                .cluster()
+                .is_some_and(|own| own.remotes.iter().all(|remote| remote.name != old.cluster))
+    }
+
     /// Gives the local sources in `spec` the names that a failover has given them in `current`. With a local name, they would
     /// be read from this cluster after the failback too.
     pub fn keep_source_names(&self, current: &StreamView, spec: &mut StreamSpec) {
