@@ -8,7 +8,7 @@ use toml_writer::ToTomlKey as _;
 use super::access::action_name;
 use super::issuers;
 use super::plan::{is_durable, streams};
-use super::settings::{Spec, bucket_of};
+use super::settings::{Spec, bucket_of, is_set_aside};
 use crate::client::proto::{ConsumerSpec, DiscardPolicy, Grant, StreamSpec, start_position::At};
 use crate::client::{BucketSettings, DUPLICATE_WINDOW_DEFAULT_US};
 use crate::connect::{Connect, Globals};
@@ -67,6 +67,10 @@ impl ExportArgs {
                 continue;
             }
             let spec = stream.spec.unwrap_or_default();
+            if is_set_aside(&spec) {
+                output::status(format!("omitted {name}, which is set aside"));
+                continue;
+            }
             let (header, mut default) = match bucket_of(&spec) {
                 Some(bucket) => (
                     format!("buckets.{}", bucket.to_toml_key()),

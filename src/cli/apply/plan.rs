@@ -7,7 +7,7 @@ use mainstem_protocol::wire::jetstream_keys::CONFIG_KEY;
 
 use super::file::{File, Key, Named, Settings};
 use super::overlaps::Overlaps;
-use super::settings::{Spec, bucket_of};
+use super::settings::{Spec, bucket_of, is_set_aside};
 use super::step::{Action, Step, sort_by_phase};
 use crate::client::proto::{self, ConsumerSpec, Stream, StreamSpec};
 use crate::client::{BucketSettings, Client, Start};
@@ -363,9 +363,10 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// Describes a stream if it is of a kind that programs create for themselves.
+    /// Describes a stream if it is of a kind that programs or the server create for themselves.
     async fn kind_owned_by_programs(&self, spec: &StreamSpec) -> Result<Option<&'static str>, Failure> {
         Ok(match bucket_of(spec) {
+            _ if is_set_aside(spec) => Some("set aside"),
             _ if spec.explicit_shards => Some("a Kafka topic"),
             _ if spec.name.starts_with(OBJECT_STORE_PREFIX) => Some("a NATS object store"),
             _ if spec.metadata.contains_key(CONFIG_KEY) => Some("managed by NATS clients"),

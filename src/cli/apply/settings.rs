@@ -78,6 +78,11 @@ pub(super) fn bucket_of(spec: &StreamSpec) -> Option<&str> {
     BucketName::of_stream(&spec.name).map(BucketName::as_str)
 }
 
+/// Returns whether a stream is a copy that was set aside when two regions diverged.
+pub(super) fn is_set_aside(spec: &StreamSpec) -> bool {
+    spec.subjects.is_empty() && spec.name.contains("-aside-")
+}
+
 impl Spec for StreamSpec {
     const TABLE: &'static [SpecOption<Self>] = STREAM;
 

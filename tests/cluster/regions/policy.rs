@@ -304,6 +304,7 @@ async fn bucket_that_was_set_aside_does_not_appear_empty() {
     }
     expect(&eu, "sub KV_settings-aside-1 --raw", 0, "only-eu");
     expect(&eu, "kv put settings-aside-1 d new", 1, "set aside");
+    assert!(!run(&eu, "export", 0).0.contains("aside"));
 
     let mistyped = format!("gateway add us --url {}", us.node.client_addr());
     expect(&eu, &mistyped, 10, &format!("gateway add us --url {}", us.gateway));
