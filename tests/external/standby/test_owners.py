@@ -93,6 +93,7 @@ def test_a_namesake_is_not_a_copy_of_a_source(regions, tmp_path):
     eu, us = regions
     us.run("stream create events")
     eu.run("stream create events")
+    eu.protect(us)
     with close(eu, tmp_path), create_user(eu, tmp_path, "bob", "read events", "manage copy") as bob:
         eu.run("stream create copy --source us:events")
         eu.key_file = tmp_path / "bob"
@@ -228,15 +229,16 @@ def test_owners_outlast_a_failback_and_the_retirement_of_their_region(regions, t
     with (
         close(eu, tmp_path) as admin,
         close(us, tmp_path) as standby,
-        create_user(eu, tmp_path, "bob", "read payments", "manage,read copy", "publish jobs") as at_home,
+        create_user(eu, tmp_path, "bob", "read payments", "manage,read copy*", "publish jobs") as at_home,
         Client(us.address, key_file=tmp_path / "bob") as bob,
     ):
         eu.run("user create carl --no-key --read payments")
         eu.run(f"key create carl --expires 2s --key-out {tmp_path}/carl")
         admin.create_stream("copy")
         admin.create_stream("jobs", allow_schedules=True)
+        at_home.create_stream("copy2", sources=[Source("payments")])
         at_home.publish("jobs.schedule", every=1, target="jobs.ticks")
-        eventually(lambda: "eu/bob" in us.run("user ls") and len(standby.mirrors()) == 3)
+        eventually(lambda: "eu/bob" in us.run("user ls") and len(standby.mirrors()) == 4)
         us.run("region failover --from eu --yes")
         bob.update_stream("copy", sources=[Source("payments")])
         eu.run("region failback --from us --yes --wait 1m")
@@ -263,11 +265,11 @@ def test_owners_outlast_a_failback_and_the_retirement_of_their_region(regions, t
         assert_ticks(standby, "restored")
         us.run("revoke eu-bob read payments")
         assert "PAUSED" in us.run("stream info copy")
-        eventually(lambda: "the right to read payments" in health(us))
+        eventually(lambda: "the right to read payments" in us.run("mirror status copy2", succeeds=None))
 
         us.run("stream rm payments --now --yes")
         us.run("stream create payments")
-        assert "eu-bob owns source payments; PAUSED" in us.run("stream edit copy --source payments")
+        assert "eu-bob owns source payments; PAUSED" in us.run("stream edit copy2 --source payments")
 
 
 def test_a_schedule_keeps_its_owner_in_a_cluster_with_another_name(deployment, tmp_path):
