@@ -43,7 +43,11 @@ pub(super) async fn check(client: &Client, file: &File) -> Result<(), Failure> {
 
 /// Repeats the creation of a stream with sources, which changes nothing but waits for their holds.
 async fn check_sources(client: &Client, stream: &Stream) -> Result<(), Failure> {
-    let Some(spec) = stream.spec.as_ref().filter(|spec| !spec.sources.is_empty()) else {
+    let Some(spec) = stream
+        .spec
+        .as_ref()
+        .filter(|spec| !spec.sources.is_empty() && !spec.sealed)
+    else {
         return Ok(());
     };
     match client.create_stream(spec.clone()).await {

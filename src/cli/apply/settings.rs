@@ -80,7 +80,8 @@ pub(super) fn bucket_of(spec: &StreamSpec) -> Option<&str> {
 
 /// Returns whether a stream is a copy that was set aside when two regions diverged.
 pub(super) fn is_set_aside(spec: &StreamSpec) -> bool {
-    spec.subjects.is_empty() && spec.name.contains("-aside-")
+    let suffix = spec.name.rsplit_once("-aside-").map(|(_, number)| number);
+    spec.subjects.is_empty() && suffix.is_some_and(|number| number.parse::<u64>().is_ok())
 }
 
 impl Spec for StreamSpec {
