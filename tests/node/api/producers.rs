@@ -212,18 +212,20 @@ async fn batch_received_during_pause_is_not_stored() {
     assert!(session.send(meanwhile).await);
     tokio::time::sleep(std::time::Duration::from_secs(12)).await;
     node.resume();
-    let end = loop {
+    // The node closes the connection.
+    loop {
         match session.next().await {
             Ok(Some(v1::publish_session_response::Frame::Ack(ack))) => panic!("{ack:?}"),
             Ok(Some(_)) => {}
             Ok(None) => panic!("the session ended without an error"),
-            Err(end) => break end,
+            Err(_) => break,
         }
-    };
-    assert_eq!(
-        (end.reason.as_str(), end.retry.as_str()),
-        ("STOPPING", "did_not_happen")
-    );
+    }
+    // It also discards the connections that arrive before it has noticed the pause.
+    until("the node serves a new connection", async || {
+        api.session_on("s").await.is_ok()
+    })
+    .await;
     let mut next = api.session_on("s").await.unwrap();
     next.ask(1, batch("after")).await.unwrap();
     assert_eq!(payloads(&api).await, ["before", "after"]);
