@@ -234,7 +234,9 @@ mod tests {
             let e = ClientConfig::new([bad]).check().expect_err(bad);
             assert!(e.message.contains("host:port"), "{e}");
         }
-        let e = ClientConfig::new(["localhost:141111"]).check().unwrap_err();
+        let e = ClientConfig::new(["localhost:141111"])
+            .check()
+            .expect_err("the port is out of range");
         assert!(e.message.contains("up to 65535"), "{e}");
         assert!(ClientConfig::new([""; 0]).check().is_err());
     }

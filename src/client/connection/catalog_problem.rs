@@ -30,7 +30,7 @@ mod tests {
 
     #[tokio::test]
     async fn report_with_a_quorum_clears_the_catalog_problem() {
-        let client = crate::Client::new(crate::ClientConfig::new(["127.0.0.1:1"])).unwrap();
+        let client = crate::Client::new(crate::ClientConfig::new(["127.0.0.1:1"])).expect("the address is valid");
         client.connection.discovery.lock().catalog_problem = "no quorum".to_owned();
         for (quorum_have, has_problem) in [(1, true), (2, false)] {
             let meta = Some(crate::message!(v1::GroupReport {
