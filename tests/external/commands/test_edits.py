@@ -120,7 +120,8 @@ def test_streams_with_one_replica_are_named(cluster):  # noqa: F811
 
     run("stream create single --replicas 1")
     run("stream create safe")
-    listed = run("cluster report").stdout.split("streams with one replica")[1]
+    # Later paragraphs can name a stream whose first election is still running.
+    listed = run("cluster report").stdout.split("streams with one replica")[1].split("\n\n")[0]
     assert "single" in listed
     assert "safe" not in listed
 
