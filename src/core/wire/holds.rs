@@ -4,10 +4,13 @@
 //! it. An *awaited* hold stands in for a source that a restored queue, a successor or a mirror expects. The awaited holds of a
 //! name end together, once that many sources of streams with the name are declared at the same time. The rule depends only on
 //! the current holds, so neither the order nor the repetition of declarations matters.
+//!
+//! The copying stream records which of its sources are *unconfirmed*: the queue's cluster is not known to have stored their holds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::internal::v1::SourceHold;
+use super::internal::v1::{CopyRole, SourceHold, StreamCopy, StreamRecord};
+use super::v1::{StreamSource, StreamSpec};
 
 /// Time for which a new hold cannot end. Two nodes declare concurrently, so a list that predates the source can arrive later.
 const AGE_MIN_US: u64 = 10_000_000;
@@ -94,6 +97,32 @@ fn without_satisfied(mut holds: Vec<SourceHold>) -> Vec<SourceHold> {
     holds
 }
 
+/// Returns whether one of `sources` has the same hold as `source`.
+pub fn includes(sources: &[StreamSource], source: &StreamSource) -> bool {
+    let key = (&source.cluster, &source.stream, &source.filter, &source.subject);
+    sources
+        .iter()
+        .any(|one| (&one.cluster, &one.stream, &one.filter, &one.subject) == key)
+}
+
+/// Returns the unconfirmed sources of a stream that gets the settings `new`. `old` is its record before an edit, and `None` if
+/// the stream is created, restored or undeleted.
+///
+/// A mirror has none, because a promotion must not depend on a third cluster. The writer's hold has the same ID, and remains
+/// while the writer is lost. For the same reason, a source that predates cluster version 7 counts as confirmed.
+pub fn unconfirmed(old: Option<&StreamRecord>, new: &StreamSpec, copy: Option<&StreamCopy>) -> Vec<StreamSource> {
+    if new.sealed || copy.is_some_and(|copy| copy.role() == CopyRole::Mirror) {
+        return Vec::new();
+    }
+    let mut sources = new.sources.clone();
+    if let Some(old) = old
+        && let Some(spec) = &old.spec
+    {
+        sources.retain(|source| !includes(&spec.sources, source) || includes(&old.unconfirmed_sources, source));
+    }
+    sources
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -108,6 +137,45 @@ mod tests {
         assert_eq!(after_declaration(&held, "us", later - 1, &Wanted::new()).len(), 1);
         assert_eq!(after_declaration(&held, "ap", later, &Wanted::new()), held);
         assert_eq!(after_declaration(&held, "us", later, &Wanted::new()), []);
+    }
+
+    #[test]
+    fn source_is_unconfirmed_from_its_addition_until_its_confirmation() {
+        let jobs_in = |clusters: &[&str]| {
+            Vec::from_iter(clusters.iter().map(|&cluster| StreamSource {
+                cluster: cluster.to_owned(),
+                stream: "jobs".to_owned(),
+                ..StreamSource::default()
+            }))
+        };
+        let spec = |clusters: &[&str]| StreamSpec {
+            sources: jobs_in(clusters),
+            ..StreamSpec::default()
+        };
+        let old = StreamRecord {
+            spec: Some(spec(&["confirmed", "pending"])),
+            unconfirmed_sources: jobs_in(&["pending"]),
+            ..StreamRecord::default()
+        };
+        let mirror = StreamCopy {
+            role: CopyRole::Mirror.into(),
+            ..StreamCopy::default()
+        };
+        let mut all = spec(&["confirmed", "pending", "added"]);
+        assert_eq!(unconfirmed(None, &all, None), all.sources);
+        assert_eq!(unconfirmed(Some(&old), &all, None), jobs_in(&["pending", "added"]));
+        assert!(unconfirmed(Some(&old), &spec(&["confirmed"]), None).is_empty());
+        for old in [None, Some(&old)] {
+            assert!(unconfirmed(old, &all, Some(&mirror)).is_empty());
+        }
+        let restoring = StreamCopy {
+            role: CopyRole::Aside.into(),
+            restoring: true,
+            ..StreamCopy::default()
+        };
+        assert_eq!(unconfirmed(None, &all, Some(&restoring)), all.sources);
+        all.sealed = true;
+        assert!(unconfirmed(Some(&old), &all, None).is_empty());
     }
 
     #[derive(Debug, Clone, Copy)]

@@ -7,9 +7,9 @@
 //! A source can read a mirror, whose writer may be unknown to the source's cluster. The mirror's cluster therefore *relays*
 //! such a hold: it declares the hold to its origin as its own, and forwards the source's positions.
 //!
-//! A request that adds a source succeeds only if the hold is confirmed, or if there is no active link to ask. While the link is
-//! down, the source is not stored at all. A request for an existing source also checks the hold, but tolerates a link that
-//! stays down, because a lost cluster must not stop this one.
+//! The catalog records a new source as *unconfirmed*, until a request or the periodic declaration finds its hold in force. A
+//! request for a stream with such a source fails, unless there is no active link to ask or the cluster refuses the declaration.
+//! Confirmed sources need no other cluster, because a lost cluster must not stop this one.
 //!
 //! A consumer cannot serve as a hold. The consumers of a work queue must not overlap, and a remote consumer would
 //! outlive a source that was removed during an outage.
@@ -216,18 +216,18 @@ impl Gateway {
                 .iter()
                 .all(|hold| hold.cluster != cluster || ids.contains_key(&hold.id));
             if holds != stream.holds {
-                updates.push(self.replace_holds(stream, holds));
+                let update = pb::UpdateStream {
+                    holds: Some(pb::SourceHolds { holds }),
+                    ..pb::UpdateStream::default()
+                };
+                updates.push(self.amend_holds(stream, update));
             }
         }
         let results = futures_util::stream::iter(updates).buffer_unordered(CONCURRENT_UPDATES_MAX);
         !results.collect::<Vec<bool>>().await.contains(&false) && is_exact
     }
 
-    async fn replace_holds(&self, stream: Arc<StreamView>, holds: Vec<pb::SourceHold>) -> bool {
-        let update = pb::UpdateStream {
-            holds: Some(pb::SourceHolds { holds }),
-            ..pb::UpdateStream::default()
-        };
+    async fn amend_holds(&self, stream: Arc<StreamView>, update: pb::UpdateStream) -> bool {
         let result = self
             .local
             .control
@@ -262,7 +262,7 @@ impl Gateway {
         }
     }
 
-    /// Returns whether a needed hold is not in force here, or at a reachable origin. `is_current` is false if this node's
+    /// Returns whether a needed hold is not in force here, or at an origin with an active link. `is_current` is false if this node's
     /// catalog may be stale.
     async fn is_pending(&self, cluster: &str, declared: &pb::DeclaredSources, is_current: bool) -> bool {
         let view = self.local.control.view();
@@ -294,9 +294,7 @@ impl Gateway {
             let is_pending = match self.declare_remotely(&origin, relayed).await {
                 Ok(response) => response.is_pending,
                 Err(CallError::Status(_)) => false,
-                Err(_) => self
-                    .active_link(&origin)
-                    .is_some_and(|link| !link.is_lost(self.local.clock.now_us())),
+                Err(_) => self.active_link(&origin).is_some(),
             };
             if is_pending {
                 return true;
@@ -346,76 +344,95 @@ impl Gateway {
         self.links.get(cluster).filter(|link| !link.is_idle())
     }
 
-    /// Returns the other clusters that must confirm the holds of `sources`. A local copy of a source shows whether it needs a
-    /// hold, and which cluster writes it.
-    fn confirming_clusters(&self, namespace: &str, sources: &[v1::StreamSource]) -> BTreeSet<String> {
+    /// Returns the cluster that must confirm the hold of a source, which can be this one. A local copy of the source shows
+    /// whether it needs a hold, and which cluster writes it.
+    fn confirming_cluster(&self, stream: &StreamView, source: &v1::StreamSource) -> String {
         let (view, own) = (self.local.control.view(), &self.local.cluster_name);
-        let mut clusters = BTreeSet::new();
-        for source in sources {
-            let is_local = source.cluster.is_empty() || source.cluster == *own || view.has_copy_of(namespace, source);
-            match view.stream(namespace, &source.stream) {
-                Some(local) if is_local => {
-                    if deletes_on_ack(&local.spec) {
-                        clusters.extend(local.lags_behind().map(str::to_owned));
-                    }
-                }
-                Some(_) | None => {
-                    clusters.insert(source.cluster.clone());
-                }
-            }
+        let namespace = &stream.spec.namespace;
+        if !source.cluster.is_empty() && source.cluster != *own && !view.has_copy_of(namespace, source) {
+            return source.cluster.clone();
         }
-        clusters.retain(|cluster| self.active_link(cluster).is_some());
-        clusters
+        let local = view.stream(namespace, &source.stream);
+        let queue = local.as_ref().filter(|local| deletes_on_ack(&local.spec));
+        let origin = queue.and_then(|queue| queue.lags_behind());
+        origin.filter(|origin| !origin.is_empty()).unwrap_or(own).to_owned()
     }
 
-    /// Waits for the links to the clusters that must confirm the holds of `added`. Returns a cluster whose link stays down.
-    pub(super) async fn await_source_links(&self, namespace: &str, added: &[v1::StreamSource]) -> Option<String> {
-        if !self.has_holds() {
-            return None;
-        }
-        let deadline = Instant::now() + PLACEMENT_TIMEOUT;
-        for cluster in self.confirming_clusters(namespace, added) {
-            if let Some(link) = self.active_link(&cluster) {
-                link.try_again();
+    /// Declares this cluster's sources in `cluster`, and records the confirmations for the stream `only`, or for all streams.
+    async fn declare_and_confirm(
+        &self,
+        cluster: &str,
+        only: Option<&StreamView>,
+    ) -> Result<pb::CompareCopiesResponse, CallError> {
+        // The streams are read first. If the declaration omits one of their sources, the revision check rejects the update.
+        let mut streams = self.local.control.view().streams_with_sources();
+        streams
+            .retain(|stream| stream.state == v1::StreamState::Active && only.is_none_or(|only| only.id == stream.id));
+        // The sources of a stream that is being restored are not declared yet.
+        streams.retain(|stream| stream.written_elsewhere().is_none());
+        let mut declared = match only {
+            Some(stream) => self.sources_needed_by(stream),
+            None => self.own_sources(),
+        };
+        let mut awaited = Vec::new();
+        for stream in streams {
+            let mut sources = stream.unconfirmed_sources.clone();
+            sources.retain(|source| self.confirming_cluster(&stream, source) == cluster);
+            if !sources.is_empty() {
+                declared
+                    .needed
+                    .extend(sources.iter().map(|source| hold_id(stream.id, source)));
+                awaited.push((stream, sources));
             }
-            while self.active_link(&cluster).is_some_and(|link| !link.is_up()) {
-                if Instant::now() >= deadline {
-                    return Some(cluster);
-                }
-                sleep(RETRY_INTERVAL).await;
+        }
+        let response = self.declare_in(cluster, declared).await?;
+        if !response.is_pending {
+            for (stream, confirmed_sources) in awaited {
+                let update = pb::UpdateStream {
+                    confirmed_sources,
+                    ..pb::UpdateStream::default()
+                };
+                self.amend_holds(stream, update).await;
             }
         }
-        None
+        Ok(response)
     }
 
     /// Places the holds that a new or edited stream needs, without waiting for the catalog leader to do so. Returns false if
-    /// a reachable cluster, or the cluster of a source in `added`, has not confirmed them in time.
-    pub(super) async fn declare_sources_of(&self, stream: &StreamView, added: &[v1::StreamSource]) -> bool {
-        let required = self.confirming_clusters(&stream.spec.namespace, added);
-        let own = self.local.cluster_name.as_str();
-        let writers = Vec::from_iter(stream.spec.sources.iter().map(|source| self.writer_of(stream, source)));
-        let mut clusters = BTreeSet::from_iter(writers.iter().chain(&required).map(String::as_str));
-        if deletes_on_ack(&stream.spec) {
-            clusters.insert(own);
-        }
+    /// a cluster has not confirmed them in time.
+    pub(super) async fn declare_sources_of(&self, stream: &StreamView, is_required: bool) -> bool {
         if !self.has_holds() {
             return true;
         }
+        // The value is whether the request waits for a lost cluster.
+        let mut clusters = BTreeMap::new();
+        if stream.written_elsewhere().is_none() {
+            for source in &stream.unconfirmed_sources {
+                clusters.entry(self.writer_of(stream, source)).or_insert(false);
+                clusters.insert(self.confirming_cluster(stream, source), is_required);
+            }
+        }
+        if deletes_on_ack(&stream.spec) {
+            clusters.insert(self.local.cluster_name.clone(), is_required);
+        }
         let mut placements = Vec::new();
-        for cluster in clusters {
-            placements.push(self.await_holds(stream, cluster, required.contains(cluster)));
+        for (cluster, is_required) in &clusters {
+            placements.push(self.await_holds(stream, cluster, *is_required));
         }
         !join_all(placements).await.contains(&false)
     }
 
-    /// Returns this cluster's sources, and marks those of `stream` and those that read it as needed.
+    /// Returns this cluster's sources, and marks the unconfirmed ones of `stream` and those that read it as needed.
     fn sources_needed_by(&self, stream: &StreamView) -> pb::DeclaredSources {
         let (mut declared, spec) = (self.own_sources(), &stream.spec);
         let readers = declared
             .sources
             .iter()
             .filter(|source| source.namespace == spec.namespace && source.stream == spec.name);
-        let own = spec.sources.iter().map(|source| hold_id(stream.id, source));
+        let own = stream
+            .unconfirmed_sources
+            .iter()
+            .map(|source| hold_id(stream.id, source));
         declared.needed = own.chain(readers.map(|source| source.id)).collect();
         declared
     }
@@ -432,7 +449,7 @@ impl Gateway {
         }
         let attempts = async {
             loop {
-                match self.declare_in(cluster, self.sources_needed_by(stream)).await {
+                match self.declare_and_confirm(cluster, Some(stream)).await {
                     Ok(response) if !response.is_pending => return,
                     // The cluster does not let this one copy its streams.
                     Err(CallError::Status(_)) => return,
@@ -475,16 +492,14 @@ impl Gateway {
         let (this, due, mut calls) = (&*self, &due, InFlightCalls::new());
         loop {
             if this.local.control.leads_meta() && this.has_holds() {
-                let declared = this.own_sources();
-                let is_empty = declared.sources.is_empty();
+                let is_empty = this.own_sources().sources.is_empty();
                 for cluster in this.links.names().into_iter().chain([this.local.cluster_name.clone()]) {
                     let last = due.lock().get(&cluster).copied();
                     if last.is_some_and(|(was_empty, at)| was_empty == is_empty && Instant::now() < at) {
                         continue;
                     }
-                    let declared = declared.clone();
                     calls.start(Some(cluster.clone()), async move {
-                        let response = this.declare_in(&cluster, declared).await;
+                        let response = this.declare_and_confirm(&cluster, None).await;
                         let is_settled = response.is_ok_and(|response| response.has_holds) && is_empty;
                         let interval = if is_settled {
                             EMPTY_REPEAT_INTERVAL

@@ -225,16 +225,8 @@ impl Links for Gateway {
         Box::pin(self.mirrors.is_chained(stream))
     }
 
-    fn place_holds<'a>(&'a self, stream: &'a StreamView, added: &'a [v1::StreamSource]) -> BoxFuture<'a, bool> {
-        Box::pin(self.declare_sources_of(stream, added))
-    }
-
-    fn unreachable_source<'a>(
-        &'a self,
-        namespace: &'a str,
-        added: &'a [v1::StreamSource],
-    ) -> BoxFuture<'a, Option<String>> {
-        Box::pin(self.await_source_links(namespace, added))
+    fn place_holds<'a>(&'a self, stream: &'a StreamView, is_required: bool) -> BoxFuture<'a, bool> {
+        Box::pin(self.declare_sources_of(stream, is_required))
     }
 
     fn mirrored(&self) -> Vec<pb::MirroredShard> {

@@ -218,10 +218,22 @@ def test_a_new_source_fails_until_its_queue_has_the_hold(deployment, tmp_path):
     eu.nodes[1].start()
     eventually(lambda: create("events")[0] == 200)
 
-    # A link that is down rejects a new source, but not an existing one.
+    # A link that is down fails every request for an unconfirmed source, and none for a confirmed one.
     eu.kill()
     eventually(lambda: create("events")[0] == 200 and us.link_states() == ["LINK_STATE_DOWN"])
-    assert "CLUSTER_UNREACHABLE" in create("jobs")[1]
-    assert "all-jobs" not in us.run("stream ls")
+    for _ in range(2):
+        assert "NOT_SETTLED" in create("jobs")[1]
     us.run("gateway pause eu")
     eventually(lambda: create("jobs")[0] == 200)
+    assert "all-jobs has not confirmed" in us.run("cluster health", succeeds=False)
+
+
+def test_a_source_that_was_added_during_a_pause_is_confirmed_without_a_request(deployment):
+    eu, us = deployment.add("eu"), deployment.add("us")
+    eu.client.create_stream("jobs", retention="work-queue")
+    us.run("gateway pause eu")
+    us.run("stream create archive --source eu:jobs")
+    assert "has not confirmed" in us.run("cluster health", succeeds=False)
+    us.run("gateway resume eu")
+    eventually(lambda: "has not confirmed" not in us.run("cluster health", succeeds=None))
+    assert list(eu.client.stream("jobs").proto.copied_by) == ["archive"]

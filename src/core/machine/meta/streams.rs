@@ -111,6 +111,7 @@ impl MetaMachine {
         if self.cluster.has(FrozenRule::RecreatedBuckets) {
             self.streams.mark_replaced_buckets(sink, spec);
         }
+        let unconfirmed_sources = self.unconfirmed_sources(None, spec, create.copy.as_ref());
         let stream = self.streams.put(
             sink,
             pb::StreamRecord {
@@ -129,11 +130,25 @@ impl MetaMachine {
                 declaration: create.declaration.clone(),
                 owners: create.owners.clone(),
                 holds: create.holds.clone(),
+                unconfirmed_sources,
                 shared_with: self.cluster.shared_with(create.copy.as_ref()),
                 ..pb::StreamRecord::default()
             },
         );
         Ok(Commit::Record(cluster, MetaOutcome::StreamCreated(stream)))
+    }
+
+    fn unconfirmed_sources(
+        &self,
+        old: Option<&pb::StreamRecord>,
+        new: &StreamSpec,
+        copy: Option<&pb::StreamCopy>,
+    ) -> Vec<crate::wire::v1::StreamSource> {
+        if Feature::SourceRetention.is_active(self.cluster.version()) {
+            crate::wire::holds::unconfirmed(old, new, copy)
+        } else {
+            Vec::new()
+        }
     }
 
     pub(super) fn update_stream(&mut self, sink: &mut dyn ShardSink, update: &pb::UpdateStream) -> Applied {
@@ -145,6 +160,15 @@ impl MetaMachine {
                 name: name(),
                 actual: Revision::new(stream.revision),
             });
+        }
+        if !update.confirmed_sources.is_empty() {
+            // A new revision would restart the sources, and fail an edit that expects the revision of the creation.
+            let mut confirmed = pb::StreamRecord::clone(&stream);
+            confirmed
+                .unconfirmed_sources
+                .retain(|source| !crate::wire::holds::includes(&update.confirmed_sources, source));
+            let stream = self.streams.put(sink, confirmed);
+            return Ok(Commit::Revision(MetaOutcome::StreamUpdated(stream)));
         }
         let new = update.spec.as_ref().ok_or_else(|| MetaRejection::BadSpec {
             why: "the command contains no spec".into(),
@@ -239,6 +263,7 @@ impl MetaMachine {
         }
         self.groups.retarget(sink, &stream, new);
         let (publish_revision, former_subjects) = lose_subjects(&self.cluster, &stream, new);
+        let unconfirmed_sources = self.unconfirmed_sources(Some(&stream), new, stream.copy.as_ref());
         let loosened_revision = if changes_level || cluster.is_some() || holds != stream.holds {
             stream.next_revision()
         } else {
@@ -259,6 +284,7 @@ impl MetaMachine {
                 declaration,
                 owners,
                 holds,
+                unconfirmed_sources,
                 settings_revision,
                 spec: Some(new.clone()),
                 shards,
@@ -299,6 +325,7 @@ impl MetaMachine {
         let awaits_standby = self.cluster.has(FrozenRule::CompleteCopies)
             && spec_of(&stream).is_mirrored()
             && accepts_publishes(stream.copy.as_ref());
+        let unconfirmed_sources = self.unconfirmed_sources(None, spec_of(&stream), stream.copy.as_ref());
         // The stream returns to the "creating" state, because it may have been removed before all its shards existed.
         // The proposing node checks the shards and then activates the stream.
         let stream = self.streams.put(
@@ -311,6 +338,7 @@ impl MetaMachine {
                 removed_us: None,
                 removed_until_us: 0,
                 was_replaced: false,
+                unconfirmed_sources,
                 fenced_from_us: if stream.was_replaced {
                     time_us
                 } else {

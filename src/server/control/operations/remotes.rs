@@ -69,16 +69,9 @@ pub trait Links: Send + Sync + 'static {
     fn is_chained<'a>(&'a self, stream: &'a StreamView) -> BoxFuture<'a, bool>;
 
     /// Waits until a stream that was just activated or edited keeps its messages for its readers, and its sources keep theirs
-    /// for it. Returns false if a cluster has not confirmed that in time. An unreachable cluster counts only for the sources
-    /// in `added`.
-    fn place_holds<'a>(&'a self, stream: &'a StreamView, added: &'a [v1::StreamSource]) -> BoxFuture<'a, bool>;
-
-    /// Returns a cluster that would have to confirm the hold of a source in `added`, but whose link stays down.
-    fn unreachable_source<'a>(
-        &'a self,
-        namespace: &'a str,
-        added: &'a [v1::StreamSource],
-    ) -> BoxFuture<'a, Option<String>>;
+    /// for it. Returns false if a cluster has not confirmed that in time. Waits for a lost cluster only if the confirmation
+    /// `is_required`.
+    fn place_holds<'a>(&'a self, stream: &'a StreamView, is_required: bool) -> BoxFuture<'a, bool>;
 
     /// Returns the mirrored shards that this node leads.
     fn mirrored(&self) -> Vec<pb::MirroredShard>;
@@ -244,19 +237,11 @@ impl Operations {
     }
 
     /// See [`Links::place_holds`].
-    pub async fn place_holds(&self, stream: &StreamView, added: &[v1::StreamSource]) -> bool {
+    pub async fn place_holds(&self, stream: &StreamView, is_required: bool) -> bool {
         let Ok(links) = self.links() else {
             return true;
         };
-        links.place_holds(stream, added).await
-    }
-
-    /// See [`Links::unreachable_source`].
-    pub async fn unreachable_source(&self, namespace: &str, added: &[v1::StreamSource]) -> Option<String> {
-        let Ok(links) = self.links() else {
-            return None;
-        };
-        links.unreachable_source(namespace, added).await
+        links.place_holds(stream, is_required).await
     }
 
     /// See [`Links::declare`].

@@ -179,8 +179,24 @@ fn of_streams(view: &View, gathered: &NodeReports, streams: &[Arc<StreamView>]) 
         }
         findings.extend(of_switch(view, stream));
         findings.extend(of_awaited_copy(stream));
+        findings.extend(of_unconfirmed_source(stream));
     }
     findings
+}
+
+/// Reports a source that may delete messages before they are copied.
+fn of_unconfirmed_source(stream: &StreamView) -> Option<Finding> {
+    let source = stream.unconfirmed_sources.first()?;
+    if stream.state != v1::StreamState::Active || stream.written_elsewhere().is_some() {
+        return None;
+    }
+    let name = &stream.spec.name;
+    // No cluster is named, so that an outage of the link does not hide the finding.
+    Some(Cause::Other.finding(
+        "",
+        format!("the source {source} of stream {name} has not confirmed that it keeps acknowledged messages until they are copied"),
+        format!("check the link with `mainstem gateway ls`, or remove the source with `mainstem stream edit {name}`"),
+    ))
 }
 
 /// Reports a queue that keeps growing until another stream adds it as a source.

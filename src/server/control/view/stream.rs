@@ -99,6 +99,8 @@ pub struct StreamView {
     pub owners: Option<Box<pb::Owners>>,
     /// The sources for which acknowledged messages are kept.
     pub holds: Vec<pb::SourceHold>,
+    /// The sources of this stream that may not keep acknowledged messages for it yet.
+    pub unconfirmed_sources: Vec<v1::StreamSource>,
     /// Whether the tier may have objects of this stream.
     pub uses_tier: bool,
     /// Cancelled when the stream is removed, which ends long-running reads.
@@ -198,6 +200,7 @@ impl StreamView {
             inherited: record.inherited.clone().map(Box::new),
             owners: record.owners.clone().map(Box::new),
             holds: record.holds.clone(),
+            unconfirmed_sources: record.unconfirmed_sources.clone(),
             uses_tier: record.uses_tier(),
             removal: CancellationToken::new(),
             takeover: CancellationToken::new(),

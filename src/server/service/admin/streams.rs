@@ -11,7 +11,7 @@ use prost::{Message, length_delimiter_len};
 use super::declare::Declaration;
 use super::description::stream_of;
 use super::durability::{is_only_durability, needs_standby};
-use super::holds::{added_sources, check_holds};
+use super::holds::check_holds;
 use super::stream_access::{is_visible, redact};
 use crate::admission::Admission;
 use crate::base::metric_names::QUOTA_REJECTIONS_TOTAL;
@@ -100,7 +100,6 @@ impl StreamHandler {
                 return Ok(v1::CreateStreamResponse { stream, existed: true });
             }
         };
-        self.require_source_links(&spec).await?;
         let asks_for_standby = spec.is_mirrored();
         let spec = self.with_bucket_defaults(spec).await?;
         let spec = self.with_compaction_default(spec);
@@ -115,8 +114,7 @@ impl StreamHandler {
         if !existed {
             self.warn_if_duplicate(&stream);
         }
-        let added = added_sources(&stream.spec, existed.then_some(&*stream));
-        let has_holds = self.operations.place_holds(&stream, &added).await;
+        let has_holds = self.operations.place_holds(&stream, true).await;
         self.announce(reservation, &stream).await;
         check_holds(has_holds)?;
         // A level that an operator or a failover has lowered does not count, because programs must be able to start.
@@ -236,9 +234,6 @@ impl StreamHandler {
         self.check_held_locks(&spec, &paths).await?;
         self.check_growth(&spec, &paths).await?;
         let edits_sources = paths.iter().any(|path| path == "sources");
-        if edits_sources {
-            self.require_source_links(&spec).await?;
-        }
         let has_new_standby = self.update_standby(&mut spec, &mut paths).await?;
         let old = self.broker.stream(&spec.namespace, &spec.name).ok();
         if old.as_ref().is_some_and(|stream| stream.is_restoring()) {
@@ -258,8 +253,7 @@ impl StreamHandler {
             .await
             .map_err(|error| redact(context, &namespace, error))
             .map_err(|error| self.resolver.with_cluster_hint(error, &namespace, &name))?;
-        let added = added_sources(&stream.spec, old.as_deref());
-        let has_holds = !edits_sources || self.operations.place_holds(&stream, &added).await;
+        let has_holds = !edits_sources || self.operations.place_holds(&stream, true).await;
         if paths.iter().any(|path| path == "shards") {
             self.extend_consumers(&stream)
                 .await
@@ -314,6 +308,7 @@ impl StreamHandler {
         })
     }
 
+    #[boxed]
     pub async fn undelete_stream(
         &self,
         context: &RequestContext,
@@ -345,25 +340,12 @@ impl StreamHandler {
             .map_err(|error| redact(context, &request.namespace, error))?;
         self.warn_if_duplicate(&stream);
         self.announce(reservation, &stream).await;
-        let added = stream.spec.sources.clone();
-        let stream = self.complete_activation(stream, &added, context).await?;
+        let has_holds = self.operations.place_holds(&stream, true).await;
+        let stream = self.enforce_policy(stream, context).await?;
+        check_holds(has_holds)?;
         Ok(v1::UndeleteStreamResponse {
             stream: Some(self.describe(&stream).await),
         })
-    }
-
-    /// Gives a stream that became active without being created the holds and the durability that a new stream gets.
-    #[boxed]
-    pub(crate) async fn complete_activation(
-        &self,
-        stream: Arc<StreamView>,
-        added: &[v1::StreamSource],
-        context: &RequestContext,
-    ) -> Result<Arc<StreamView>, ServiceError> {
-        let has_holds = self.operations.place_holds(&stream, added).await;
-        let stream = self.enforce_policy(stream, context).await?;
-        check_holds(has_holds)?;
-        Ok(stream)
     }
 
     #[boxed]

@@ -24,7 +24,6 @@ use super::piece::{PieceError, Planner, Step, consumers_in};
 use super::proposed_tails::ProposedTail;
 use super::{BackupHandler, bad_request};
 use crate::access::Rate;
-use crate::admin::holds::check_holds;
 use crate::admin::stream_access::redact;
 use crate::base::blocking::run_blocking;
 use crate::base::boxed;
@@ -249,10 +248,6 @@ impl BackupHandler {
                 .await?;
         }
         let stream = self.settled(&stream).await?;
-        if !stream.is_restoring() {
-            // The call that finished the restore may have failed to confirm the holds.
-            check_holds(self.streams.operations.place_holds(&stream, &[]).await)?;
-        }
         let positions = self.positions(&stream).await?;
         let enabled = disable_settings(&mut stream.spec.clone());
         disabled_settings.retain(|path| !enabled.contains(path));
@@ -469,8 +464,9 @@ impl BackupHandler {
             self.control.streams().end_restoring(&stream, origin).await?;
         }
         let stream = self.settled(&stream).await?;
-        // No source counts as added, because a restore must succeed after the loss of a source's cluster.
-        let stream = self.streams.complete_activation(stream, &[], context).await?;
+        // A restore must succeed after the loss of a source's cluster. The health check reports an unconfirmed source.
+        self.streams.operations.place_holds(&stream, false).await;
+        let stream = self.streams.enforce_policy(stream, context).await?;
         Ok(v1::FinishRestoreResponse {
             stream: self.streams.describe_all(&[&stream]).await.pop(),
         })
