@@ -6,10 +6,14 @@
 //! is still the writer. The link to an origin that is itself a mirror says nothing about the writer, so such a session repeats
 //! the barrier.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use tokio::time::timeout;
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout};
 
 use super::Mirrors;
 use crate::broker::Consistency;
@@ -18,6 +22,7 @@ use crate::control::operations::BarrierError;
 use crate::control::view::StreamView;
 use crate::error::CallError;
 use crate::machine::Epochs;
+use crate::model::StreamId;
 use crate::raft::Positions;
 use crate::source::BEYOND_TAIL;
 use crate::wire::internal as pb;
@@ -28,6 +33,24 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that a heartbeat waits for the origin's role. The heartbeat must still arrive within the clients' read timeouts.
 const ROLE_TIMEOUT: Duration = Duration::from_millis(750);
+/// Time for which the sessions of a stream share one probe of the origin's role.
+const ROLE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Whether a stream's origin is a mirror. Empty until the probe completes.
+type RoleProbe = Arc<OnceCell<bool>>;
+
+/// The latest probe of each stream, with its start time.
+#[derive(Default)]
+pub(super) struct RoleProbes(Mutex<BTreeMap<StreamId, (Instant, RoleProbe)>>);
+
+impl RoleProbes {
+    fn current(&self, stream: StreamId) -> RoleProbe {
+        let (now, mut probes) = (Instant::now(), self.0.lock());
+        probes.retain(|_, (started, _)| now < *started + ROLE_PROBE_INTERVAL);
+        let (_, probe) = probes.entry(stream).or_insert_with(|| (now, RoleProbe::default()));
+        Arc::clone(probe)
+    }
+}
 
 fn probe_request(stream: &StreamView, shard: u32) -> pb::FollowRequest {
     pb::FollowRequest {
@@ -65,6 +88,11 @@ impl Mirrors {
 
     /// Returns whether the origin reports that a third cluster writes the stream.
     pub(crate) async fn is_chained(&self, stream: &StreamView) -> bool {
+        let probe = self.role_probes.current(stream.id);
+        *probe.get_or_init(|| self.probe_role(stream)).await
+    }
+
+    async fn probe_role(&self, stream: &StreamView) -> bool {
         let origin = stream.lags_behind().unwrap_or_default();
         let probe = self.links.first_frame(origin, probe_request(stream, 0));
         let Ok(Ok(frame)) = timeout(ROLE_TIMEOUT, probe).await else {
@@ -109,5 +137,21 @@ impl Mirrors {
         };
         let (tail, epochs) = (reader.positions().tail, broker.mirroring().epochs_of(&access).await?);
         Ok(copy.shards as usize <= stream.shards.len() && epochs.is_part_of(tail, &Epochs::of(frame.epochs)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn sessions_of_a_stream_share_one_probe_per_interval() {
+        let [one, other] = [1, 2].map(|id| StreamId::parse(&format!("{id:032x}")).expect("a valid ID"));
+        let probes = RoleProbes::default();
+        let first = probes.current(one);
+        assert!(Arc::ptr_eq(&first, &probes.current(one)));
+        assert!(!Arc::ptr_eq(&first, &probes.current(other)));
+        tokio::time::sleep(ROLE_PROBE_INTERVAL).await;
+        assert!(!Arc::ptr_eq(&first, &probes.current(one)));
     }
 }

@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+use self::barrier::RoleProbes;
 use self::consumers::ConsumerImport;
 use self::error::MirrorError;
 use self::frames::Frames;
@@ -90,6 +91,7 @@ pub(super) struct Mirrors {
     running: Mutex<BTreeMap<ShardId, Arc<MirrorTask>>>,
     /// Limits the number of Raft log entries that are proposed and not yet applied, across all mirrored shards.
     permits: Semaphore,
+    role_probes: RoleProbes,
 }
 
 impl Mirrors {
@@ -99,6 +101,7 @@ impl Mirrors {
             links,
             running: Mutex::default(),
             permits: Semaphore::new(NODE_IN_FLIGHT_MAX),
+            role_probes: RoleProbes::default(),
         }
     }
 
