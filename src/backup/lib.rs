@@ -64,7 +64,7 @@ pub use restore::Restorer;
 pub use run::{Backup, other_namespaces};
 pub use store::Store;
 pub use summary::{RunSummary, StreamSummary};
-pub use target::{RestoreOptions, RestoreTarget, RestoredStream};
+pub use target::{RestoreOptions, RestoreTarget, RestoredStream, with_qualified_owners};
 pub use verify::{RunReport, verify};
 
 /// Maximum number of shards or objects that an operation transfers at a time. Each needs memory for about three objects.

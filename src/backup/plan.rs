@@ -201,6 +201,8 @@ impl RestoreWarning {
 pub struct StreamPlan {
     pub spec: StreamSpec,
     pub(super) original: Stream,
+    /// The name of the cluster that wrote the runs.
+    pub(super) cluster: String,
     /// The newest run that is read.
     pub run: RunId,
     /// Identifies the data, so that only a command that restores the same data can resume the restore.
@@ -256,6 +258,7 @@ impl StreamPlan {
         Ok(StreamPlan {
             spec: run.spec_of(stream)?,
             original: stream.decode_description()?,
+            cluster: run.manifest.cluster.clone(),
             run: run.id.clone(),
             restore_key: format!("{} {}", stream.stream_id, run.id.key()),
             shards: stream.shards.iter().map(ShardPlan::whole).collect(),
@@ -344,6 +347,7 @@ impl Source {
         let mut plan = StreamPlan {
             spec: earlier.map_or_else(|| run.spec_of(stream), |(run, earlier)| run.spec_of(earlier))?,
             original: earlier.map_or(stream, |(_, earlier)| earlier).decode_description()?,
+            cluster: run.manifest.cluster.clone(),
             run: run.id.clone(),
             restore_key: format!(
                 "{} {} {} {at_us}",

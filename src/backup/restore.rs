@@ -17,7 +17,7 @@ use super::object::Inventory;
 use super::plan::{End, RestoreWarning, ShardPlan, StreamPlan};
 use super::progress::Progress;
 use super::store::Store;
-use super::target::{RestoreOptions, RestoreTarget, RestoredStream};
+use super::target::{RestoreOptions, RestoreTarget, RestoredStream, with_qualified_owners};
 use super::upload::ShardUpload;
 use super::{CONCURRENCY, Error};
 
@@ -56,7 +56,8 @@ impl<'a> Restorer<'a> {
         let inventory = Inventory::of(self.store, plan.objects()).await?;
         plan.objects().try_for_each(|object| inventory.check(object))?;
         self.check_permissions(plan).await?;
-        let original = (&plan.spec, plan.original.clone());
+        let original = with_qualified_owners(self.client, &plan.original, &plan.cluster).await?;
+        let original = (&plan.spec, original);
         let mut target = RestoreTarget::begin(self.client, &self.options, original, plan.restore_key.clone()).await?;
         let mut warnings = plan.warnings.clone();
         if !target.is_finished() {

@@ -3,6 +3,7 @@
 //! The settings that could delete or add messages are disabled first. They are enabled again if they are harmless for the
 //! messages that were actually stored.
 
+use mainstem_client::model::access::former_owner;
 use mainstem_client::proto::{BeginRestoreRequest, BeginRestoreResponse, RestoredShard, Stream, StreamSpec};
 use mainstem_client::{Client, ClientError};
 use mainstem_protocol::wire::successor::SUCCESSOR_KEY;
@@ -75,6 +76,26 @@ pub struct RestoredStream {
     pub awaited_copies: Vec<String>,
     #[serde(skip)]
     pub warnings: Vec<RestoreWarning>,
+}
+
+/// Returns `original`, which the cluster `origin` has described, with the owners as the cluster of `client` must name them.
+/// Otherwise their settings would run with the rights of unrelated users that have the same names.
+pub async fn with_qualified_owners(client: &Client, original: &Stream, origin: &str) -> Result<Stream, ClientError> {
+    let mut original = original.clone();
+    if original.owners.is_empty() {
+        return Ok(original);
+    }
+    let own = client.server_info().await?.cluster;
+    if own != origin {
+        for owner in &mut original.owners {
+            if let Some(former) = former_owner(&owner.user, &own) {
+                owner.user = former;
+            } else if !owner.user.contains('/') {
+                owner.user = format!("{origin}/{}", owner.user);
+            }
+        }
+    }
+    Ok(original)
 }
 
 /// A stream that is being restored. The caller stores its messages between [`begin`](Self::begin) and

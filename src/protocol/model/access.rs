@@ -219,6 +219,18 @@ pub fn split_user_name(name: &str) -> (Option<&str>, &str) {
     }
 }
 
+/// Precedes an owner `CLUSTER/NAME` that a restore has separated from the current user of that name. No user name starts with
+/// it, so only a user with the former name `CLUSTER/NAME` takes the owner's place.
+pub const FORMER_OWNER_PREFIX: char = '~';
+
+/// Returns the name under which `cluster` restores an `owner` that another cluster has recorded, or `None` if it keeps the name.
+///
+/// The other cluster may have meant a user of an earlier cluster with the same name.
+pub fn former_owner(owner: &str, cluster: &str) -> Option<String> {
+    let owner = owner.trim_end_matches('/');
+    (split_user_name(owner).0 == Some(cluster)).then(|| format!("{FORMER_OWNER_PREFIX}{owner}"))
+}
+
 /// Validates a user name: `NAME`, or `CLUSTER/NAME` for a user of a linked cluster.
 ///
 /// `NAME` has 1-64 letters, digits, `_`, `-`, `.` and `@`, and starts with a letter or a digit.

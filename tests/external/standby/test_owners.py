@@ -272,6 +272,19 @@ def test_owners_outlast_a_failback_and_the_retirement_of_their_region(regions, t
         assert "eu-bob owns source payments; PAUSED" in us.run("stream edit copy2 --source payments")
 
 
+def test_a_restored_source_does_not_run_as_a_namesake(deployment, tmp_path):
+    eu, other = deployment.add("eu"), deployment.add("other")
+    eu.run("stream create payments")
+    with close(eu, tmp_path), create_user(eu, tmp_path, "bob", "read payments", "manage copy") as bob:
+        bob.create_stream("copy", sources=[Source("payments")])
+    eu.run(f"backup run nightly --to {tmp_path}/backup")
+    with close(other, tmp_path):
+        other.run("stream create payments")
+        other.run("user create bob --no-key --read payments")
+        other.run(f"backup restore copy --keep-settings --from {tmp_path}/backup")
+        assert "eu/bob owns source payments; PAUSED" in other.run("stream info copy")
+
+
 def test_a_schedule_keeps_its_owner_in_a_cluster_with_another_name(deployment, tmp_path):
     eu, other = deployment.add("eu"), deployment.add("other")
     eu.run("stream create jobs --allow-schedules")
@@ -329,7 +342,10 @@ def test_a_restored_schedule_does_not_run_as_a_namesake(deployment, regions, tmp
     deployment.folder.mkdir()
     rebuilt = deployment.add("eu", linked=False)
     with close(rebuilt, deployment.folder) as admin:
-        rebuilt.run(f"backup restore jobs --users --adopt-users eu --keep-settings --from {tmp_path}/backup")
+        rebuilt.run(f"backup restore jobs --users --keep-settings --from {tmp_path}/backup")
+        eventually(lambda: 'its owner "~eu/bob"' in health(rebuilt))
+        assert "~eu/bob" in str(list(admin.get_last("jobs", "jobs.schedule").headers))
+        rebuilt.run(f"backup restore --users --adopt-users eu --from {tmp_path}/backup")
         assert_ticks(admin)
         rebuilt.run("user edit eu-bob --disable")
         eventually(lambda: "the schedule jobs.schedule of stream jobs is paused" in health(rebuilt))

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mainstem_backup::{RestoreOptions, RestoreTarget};
+use mainstem_backup::{RestoreOptions, RestoreTarget, with_qualified_owners};
 
 use super::retrying;
 use super::stored::{Source, StoredStream};
@@ -61,7 +61,8 @@ impl RestoreArgs {
             (limits.max_messages, limits.max_bytes) = (None, None);
         }
         let key = format!("tier {} {}", stored.cluster_id, stored.shards[0].first_shard_id);
-        let mut target = RestoreTarget::begin(client, &self.options(), (&spec, stored.original.clone()), key).await?;
+        let original = with_qualified_owners(client, &stored.original, &stored.shards[0].cluster_name).await?;
+        let mut target = RestoreTarget::begin(client, &self.options(), (&spec, original), key).await?;
         let name = self.new_name.as_ref().unwrap_or(&spec.name);
         if target.is_finished() {
             check_complete(target.tails(), &stored)?;

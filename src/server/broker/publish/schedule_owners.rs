@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use crate::error::PublishError;
 use crate::machine::shard::positions;
+use crate::model::access::former_owner;
 use crate::model::batch::{BatchBuilder, BatchView, Codec, RecordView};
 use crate::model::schedule::{OWNER, TARGET, value_of};
 use crate::wire::internal as pb;
@@ -59,8 +60,38 @@ pub fn set_owners(
     }
 }
 
+/// Applies [`former_owner`] to the schedules of a valid batch that `cluster` restores from another cluster.
+pub fn separate_owners(batch: &mut pb::MirroredBatch, cluster: &str) {
+    let Some(instructions) = &mut batch.instructions else {
+        return;
+    };
+    let mut is_changed = false;
+    for schedule in &mut instructions.schedules {
+        if let Some(owner) = &mut schedule.owner
+            && let Some(former) = former_owner(&owner.user, cluster)
+        {
+            owner.user = former;
+            is_changed = true;
+        }
+    }
+    let owner_of = |record: &RecordView<'_>| former_owner(&stored_owner(record)?, cluster);
+    // Mirrors and later backups take the owner from the header. A batch at the size limit is restored with its old headers.
+    if is_changed && let Ok(changed) = replace_owner_headers(&batch.batch, instructions, owner_of) {
+        batch.batch = changed;
+    }
+}
+
 /// Returns a valid batch in which the header of each repeating schedule names `owner`.
 pub fn with_owner_header(batch: &Bytes, instructions: &pb::Instructions, owner: &str) -> Result<Bytes, PublishError> {
+    replace_owner_headers(batch, instructions, |_| Some(owner.to_owned()))
+}
+
+/// Like [`with_owner_header`], but a schedule for which `owner_of` returns `None` keeps its header.
+fn replace_owner_headers(
+    batch: &Bytes,
+    instructions: &pb::Instructions,
+    owner_of: impl Fn(&RecordView<'_>) -> Option<String>,
+) -> Result<Bytes, PublishError> {
     let bad = |error: &dyn std::fmt::Display| PublishError::BadBatch(error.to_string());
     let view = BatchView::trusted(batch.clone()).map_err(|error| bad(&error))?;
     let repeating = instructions.schedules.iter().filter(|schedule| schedule.repeats);
@@ -68,8 +99,13 @@ pub fn with_owner_header(batch: &Bytes, instructions: &pb::Instructions, owner: 
     let mut builder = BatchBuilder::new();
     for record in view.records() {
         let record = record.map_err(|error| bad(&error))?;
+        let owner = if repeating.contains(&record.position) {
+            owner_of(&record)
+        } else {
+            None
+        };
         let mut headers = Vec::from_iter(record.headers);
-        if repeating.contains(&record.position) {
+        if let Some(owner) = &owner {
             headers.retain(|(name, _)| !name.eq_ignore_ascii_case(OWNER));
             headers.push((OWNER, owner.as_bytes()));
         }

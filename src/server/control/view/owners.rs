@@ -11,7 +11,7 @@ use mainstem_protocol::feature::Feature;
 use super::{StreamView, View};
 use crate::AdminError;
 use crate::machine::meta::{AccessView, LinkScope, Resource, Route};
-use crate::model::access::{ANONYMOUS, split_user_name};
+use crate::model::access::{ANONYMOUS, FORMER_OWNER_PREFIX, split_user_name};
 use crate::model::subject::Filter;
 use crate::model::transform::is_function;
 use crate::wire::holds;
@@ -50,7 +50,8 @@ pub fn destination_filter(destination: &str) -> String {
 
 /// Returns the current name of an owner.
 fn current_name<'a>(access: &'a AccessView, owner: &'a str) -> &'a str {
-    access.successor(owner.trim_end_matches('/')).unwrap_or(owner)
+    let former = owner.trim_start_matches(FORMER_OWNER_PREFIX).trim_end_matches('/');
+    access.successor(former).unwrap_or(owner)
 }
 
 /// Returns whether a closed cluster lets `user` perform `action` on the subjects of `filter`. An empty filter means all.

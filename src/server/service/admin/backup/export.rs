@@ -89,6 +89,8 @@ pub struct Export<'a, S> {
     /// The end of the exported messages. It is part of the cursor between calls.
     position: pb::ExportContinuation,
     piece_bytes: usize,
+    /// The name of the exporting cluster.
+    cluster: String,
 }
 
 impl BackupHandler {
@@ -117,7 +119,11 @@ impl BackupHandler {
             broker: self.broker.clone(),
             access: self.broker.shard(&stream, request.shard)?,
         };
-        let response = Export::new(&source, &stream, piece_bytes).run(&request).await?;
+        let export = Export {
+            cluster: self.broker.view().cluster().unwrap_or_default().cluster_name,
+            ..Export::new(&source, &stream, piece_bytes)
+        };
+        let response = export.run(&request).await?;
         let bytes = response.encoded_len();
         self.admission.resize_permit(&mut memory, bytes)?;
         context.charge(Rate::Read, bytes as u64);
@@ -133,6 +139,7 @@ impl<'a, S: ExportSource> Export<'a, S> {
             cursor: pb::ExportCursor::default(),
             position: pb::ExportContinuation::default(),
             piece_bytes,
+            cluster: String::new(),
         }
     }
 
@@ -345,6 +352,7 @@ impl<'a, S: ExportSource> Export<'a, S> {
             deleted_ids: ids,
             has_ttls: has_ttls || self.stream.spec.allow_ttl,
             has_schedules: has_schedules || self.stream.spec.allow_schedules,
+            cluster: self.cluster.clone(),
         };
         if range.end >= self.cursor.until {
             self.cursor.set_phase(ExportPhase::Done);

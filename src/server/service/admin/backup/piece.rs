@@ -11,6 +11,7 @@ use crate::ServiceError;
 use crate::base::reason;
 use crate::broker::mirror::stored_count;
 use crate::broker::publish::instructions::for_stored_batch;
+use crate::broker::publish::schedule_owners::separate_owners;
 use crate::control::view::StreamView;
 use crate::machine::Epochs;
 use crate::machine::shard::{is_valid_id_page, select_ids};
@@ -161,6 +162,8 @@ pub struct Planner<'a> {
     tail: u64,
     /// The size of the batches in the last entry that has any.
     entry_bytes: usize,
+    /// The name of the restoring cluster.
+    pub cluster: String,
     pub steps: Vec<Step>,
     /// A batch was left out because it was appended after `until_us`.
     pub reached_until: bool,
@@ -175,6 +178,7 @@ impl<'a> Planner<'a> {
             floor,
             tail,
             entry_bytes: 0,
+            cluster: String::new(),
             steps: Vec::new(),
             reached_until: false,
         }
@@ -260,6 +264,9 @@ impl<'a> Planner<'a> {
             // The timers are indexed even if the stream disables them, so that they work once they are enabled.
             let timers = (messages.has_ttls, messages.has_schedules);
             batch.instructions = for_stored_batch(self.stream, &batch.batch, timers);
+            if !messages.cluster.is_empty() && messages.cluster != self.cluster {
+                separate_owners(&mut batch, &self.cluster);
+            }
             bytes += body_bytes;
             batches.push(batch);
         }

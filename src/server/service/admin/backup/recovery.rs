@@ -27,7 +27,7 @@ pub struct Recovery {
     exported: pb::PieceState,
     /// Empty if they are unknown.
     epochs: Vec<pb::EpochStart>,
-    /// The kinds of timers that the messages can have.
+    /// The kinds of timers that the messages can have, and the cluster that stored them.
     timers: pb::PieceMessages,
     /// The restored shard's positions after the pieces so far.
     retained: Range<u64>,
@@ -65,6 +65,7 @@ impl Recovery {
             timers: pb::PieceMessages {
                 has_ttls: spec.allow_ttl,
                 has_schedules: spec.allow_schedules,
+                cluster: description.cluster_name.clone(),
                 ..pb::PieceMessages::default()
             },
             retained,

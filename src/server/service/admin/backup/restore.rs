@@ -332,6 +332,7 @@ impl BackupHandler {
         let (floor, tail) = (at.floor.get(), at.tail.get());
         let (view, after) = (stream.clone(), request.after);
         let proposed = self.proposed_tails.of(access.place.shard);
+        let cluster = self.broker.view().cluster().unwrap_or_default().cluster_name;
         let planned = run_blocking(move || {
             let mut planner = Planner::new(
                 &view,
@@ -340,6 +341,7 @@ impl BackupHandler {
                 tail.max(after.unwrap_or(0)),
                 request.until_us,
             );
+            planner.cluster = cluster;
             request.pieces.iter().try_for_each(|piece| planner.add(&piece.data))?;
             Ok::<_, PieceError>((planner.steps, planner.reached_until))
         });
