@@ -30,7 +30,7 @@ fn count_hosts(nodes: &[Node], placement: Option<&Placement>) -> usize {
 
 /// Returns whether the cluster would reduce a replicated stream to one replica if it had `placement` on `nodes`.
 fn falls_to_one_replica(spec: &StreamSpec, placement: Option<&Placement>, nodes: &[Node]) -> bool {
-    spec.target_replicas > 1 && spec.replicas > 1 && count_hosts(nodes, placement) == 1
+    spec.target_replicas > 1 && spec.replicas > 1 && count_hosts(nodes, placement) <= 1
 }
 
 /// Warns if a stream has fewer replicas than it would have without its placement.
@@ -65,7 +65,9 @@ pub(super) async fn edit_leaves_one_replica(
     let current = client.get_stream(&wanted.name).await?.spec.unwrap_or_default();
     // If the nodes cannot be listed, the user is warned after the edit.
     let nodes = client.nodes(false).await.unwrap_or_default();
-    Ok(falls_to_one_replica(&current, wanted.placement.as_ref(), &nodes))
+    let placement = wanted.placement.as_ref();
+    // The server rejects a placement that allows no node.
+    Ok(count_hosts(&nodes, placement) > 0 && falls_to_one_replica(&current, placement, &nodes))
 }
 
 /// Returns a sentence that names the streams that would fall to one replica without `node`, if there are any.

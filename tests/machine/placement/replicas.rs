@@ -47,6 +47,31 @@ fn streams_follow_the_nodes_in_their_pooled_groups() {
 }
 
 #[test]
+fn changed_zone_does_not_lower_the_replica_count() {
+    let mut world = one_node_with(&[3]);
+    world.join(2, "a");
+    world.settle().unwrap();
+    world.update("s1", |spec| spec.placement = World::zones(&["a"]));
+    world.settle().unwrap();
+    let count = |world: &World| {
+        let stream = world.machine.stream_by_name("default", "s1").unwrap();
+        stream.spec.as_ref().unwrap().replicas
+    };
+
+    world.join(2, "b");
+    assert_eq!(count(&world), 2);
+    world.update("s1", |spec| spec.description = "edited".into());
+    world.join(3, "b");
+    world.drain(3, false);
+    for _ in 0..20 {
+        world.tick().unwrap();
+        assert_eq!((count(&world), replicas(&world, "s1")), (2, vec![2, 2]));
+    }
+    world.drain(2, false);
+    assert_eq!(count(&world), 1);
+}
+
+#[test]
 fn stream_with_one_chosen_replica_is_never_copied() {
     let mut world = one_node_with(&[3, 3, 3, 3, 3, 1]);
     world.join(2, "a");

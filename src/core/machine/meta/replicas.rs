@@ -12,7 +12,7 @@ use super::node_table::NodeTable;
 use super::{MetaMachine, spec_of};
 use crate::machine::placement::{Hosts, pool_size, wanted_replicas};
 use crate::machine::port::ShardSink;
-use crate::model::GroupId;
+use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1::{self as pb, meta_command::Op};
 use crate::wire::v1::StreamSpec;
 
@@ -37,18 +37,37 @@ impl NodeTable {
     fn hosts(&self) -> Hosts {
         Hosts::among(self.present().map(|node| &**node))
     }
-
-    /// Corrects the replica count of a proposed spec, because a node may have joined since it was proposed.
-    pub fn fitted<'a>(&self, spec: &'a StreamSpec) -> Cow<'a, StreamSpec> {
-        let mut spec = Cow::Borrowed(spec);
-        if spec.target_replicas != 0 {
-            spec.to_mut().replicas = self.hosts().replicas_for(&spec);
-        }
-        spec
-    }
 }
 
 impl MetaMachine {
+    /// Corrects the replica count of a proposed spec, because the nodes may have changed since it was proposed.
+    pub(super) fn fitted<'a>(&self, spec: &'a StreamSpec) -> Cow<'a, StreamSpec> {
+        if spec.target_replicas == 0 {
+            return Cow::Borrowed(spec);
+        }
+        let hosts = self.nodes.hosts();
+        let replicas = match self.streams.named(&spec.namespace, &spec.name) {
+            Some(stream) if spec_of(stream).placement == spec.placement => self.needed_replicas(&hosts, stream, spec),
+            Some(_) | None => hosts.replicas_for(spec),
+        };
+        Cow::Owned(StreamSpec {
+            replicas,
+            ..spec.clone()
+        })
+    }
+
+    /// Returns the replica count of `stream` with the settings in `spec`, which must have the stream's placement.
+    fn needed_replicas(&self, hosts: &Hosts, stream: &pb::StreamRecord, spec: &StreamSpec) -> u32 {
+        let holds = |node: NodeId| {
+            let ids = stream.shards.iter().map(|place| GroupId::new(place.group_id));
+            let mut replicas = ids
+                .filter_map(|id| self.groups.get(id))
+                .flat_map(|group| &group.replicas);
+            replicas.any(|replica| replica.node_id == node.get())
+        };
+        hosts.replicas_for_existing(spec, spec_of(stream).replicas, holds)
+    }
+
     /// Gives every stream the replica count that its target needs. The planner then changes the groups' members.
     pub(super) fn fit_replicas(&mut self, sink: &mut dyn ShardSink) {
         let Ok(mut cluster) = self.cluster.edit() else { return };
@@ -57,13 +76,14 @@ impl MetaMachine {
         }
         let hosts = self.nodes.hosts();
         let streams = || self.streams.iter().filter(|stream| !stream.doomed);
-        let differing = streams().filter(|stream| hosts.replicas_for(spec_of(stream)) != spec_of(stream).replicas);
+        let needed = |stream: &pb::StreamRecord| self.needed_replicas(&hosts, stream, spec_of(stream));
+        let differing = streams().filter(|stream| needed(stream) != spec_of(stream).replicas);
         let differing = Vec::from_iter(differing.cloned());
         if differing.is_empty() {
             return;
         }
         let mut demand = Demand::new();
-        streams().for_each(|stream| self.add_demand(&mut demand, stream, hosts.replicas_for(spec_of(stream))));
+        streams().for_each(|stream| self.add_demand(&mut demand, stream, needed(stream)));
         cluster.pool_size = pool_size(&cluster, self.groups.iter().map(|group| &**group)) as u32;
         for (id, counts) in demand {
             let most_needed = counts.into_iter().max_by_key(|(replicas, shards)| (*shards, *replicas));
@@ -75,7 +95,7 @@ impl MetaMachine {
         }
         for stream in differing {
             let spec = StreamSpec {
-                replicas: hosts.replicas_for(spec_of(&stream)),
+                replicas: self.needed_replicas(&hosts, &stream, spec_of(&stream)),
                 ..spec_of(&stream).clone()
             };
             self.groups.retarget(sink, &stream, &spec);

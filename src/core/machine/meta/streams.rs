@@ -36,7 +36,7 @@ impl MetaMachine {
             .spec
             .as_ref()
             .ok_or_else(|| bad("the command contains no spec"))?;
-        let spec = &*self.nodes.fitted(spec);
+        let spec = &*self.fitted(spec);
         if let Some(stream) = self.streams.named(&spec.namespace, &spec.name) {
             // A mirror and a regular stream never count as the same stream, even if their specs are equal.
             let is_mirror =
@@ -173,7 +173,7 @@ impl MetaMachine {
         let new = update.spec.as_ref().ok_or_else(|| MetaRejection::BadSpec {
             why: "the command contains no spec".into(),
         })?;
-        let new = &*self.nodes.fitted(new);
+        let new = &*self.fitted(new);
         let old = spec_of(&stream);
         if let Some(fields) = crate::machine::migrate::fixed_difference(old, new, self.cluster.version()) {
             return Err(MetaRejection::Fixed { name: name(), fields });

@@ -79,6 +79,19 @@ impl Hosts {
             .filter(|node| node.allowed_by(spec.placement.as_ref()).is_ok());
         allowed.take(spec.target_replicas as usize).count().max(1) as u32
     }
+
+    /// Returns the number of replicas for a stream that has `current` replicas and keeps its placement.
+    ///
+    /// A node that `holds` a replica still counts after its zone or tags have changed, so a wrong label cannot lower the
+    /// stream's durability. The planner moves that replica when the placement allows another node.
+    pub fn replicas_for_existing(&self, spec: &StreamSpec, current: u32, holds: impl Fn(NodeId) -> bool) -> u32 {
+        let (needed, limit) = (self.replicas_for(spec), current.min(spec.target_replicas));
+        if needed >= limit {
+            return needed;
+        }
+        let is_counted = |node: &&NodeShape| node.allowed_by(spec.placement.as_ref()).is_ok() || holds(node.id);
+        needed.max(self.0.iter().filter(is_counted).take(limit as usize).count() as u32)
+    }
 }
 
 /// Returns the number of groups to which a pool grows.
