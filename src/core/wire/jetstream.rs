@@ -60,6 +60,29 @@ pub fn start(spec: &StreamSpec, source: &StreamSource) -> SourceStart {
     start.unwrap_or_default()
 }
 
+/// Returns the bounds of a source in a stream that has failed over to the cluster `own`.
+///
+/// A failover adds the former cluster to the name of a local source, and removes `own` from the name of a remote one. The
+/// bounds remain under the name with which the source was declared, and the result has that name.
+pub fn start_after_failover(spec: &StreamSpec, source: &StreamSource, own: &str) -> SourceStart {
+    let Some(settings) = settings(spec) else {
+        return SourceStart::default();
+    };
+    let cluster = if source.cluster.is_empty() { own } else { "" };
+    let former = StreamSource {
+        cluster: cluster.to_owned(),
+        ..source.clone()
+    };
+    let has_former_name = |other: &StreamSource| {
+        other.cluster == former.cluster && other.stream == former.stream && other.filter == former.filter
+    };
+    match settings.start(source) {
+        Some(start) => start.clone(),
+        None if spec.sources.iter().any(has_former_name) => SourceStart::default(),
+        None => settings.start(&former).cloned().unwrap_or_default(),
+    }
+}
+
 /// Sets one of a source's bounds, and enables JetStream's rules. Has no effect if `value` is 0.
 pub fn set_start(spec: &mut StreamSpec, source: &StreamSource, bound: fn(&mut SourceStart) -> &mut u64, value: u64) {
     if value > 0 {

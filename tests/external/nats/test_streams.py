@@ -247,6 +247,7 @@ async def test_recreated_source_is_copied_from_its_beginning(tmp_path: Path) -> 
 
 @run
 async def test_copies_continue_after_a_forced_failover(tmp_path: Path) -> None:
+    from_2100 = [{"name": "log", "opt_start_time": "2100-01-01T00:00:00Z"}]
     with (
         listener(tmp_path / "eu", "--cluster-name", "eu", "--gateway-listen", ANY_PORT) as eu,
         listener(tmp_path / "us", "--cluster-name", "us", "--gateway-listen", ANY_PORT) as us,
@@ -257,8 +258,11 @@ async def test_copies_continue_after_a_forced_failover(tmp_path: Path) -> None:
             await create(nc, "log")
             await create(nc, "sourced", sources=[{"name": "log"}])
             await create(nc, "mirrored", mirror={"name": "log"})
+            await ok(nc, "STREAM.CREATE.later", name="later", subjects=["later"], sources=from_2100)
+            await nc.request("later", b"own", TIMEOUT)
             await nc.request("log", b"one", TIMEOUT)
-        names = ("sourced", "mirrored", "log")
+        copies = ("sourced", "mirrored", "log")
+        names = ("later", *copies)
         for name in names:
             cli(us.address, "mirror", "create", name, "--from", "eu")
         with mainstem.Client(us.address) as client:
@@ -269,19 +273,21 @@ async def test_copies_continue_after_a_forced_failover(tmp_path: Path) -> None:
         second = 2 + PROMOTION_GAP
         async with await nats.connect(us.nats) as nc:
             await nc.request("log", b"two", TIMEOUT)
-            for name in names:
+            for name in copies:
                 await reaches(nc, name, second)
                 assert (await nc.jetstream(timeout=TIMEOUT).get_msg(name, second)).data == b"two"
             await ok(nc, "STREAM.CREATE.mirrored", name="mirrored", mirror={"name": "log"})
             await ok(nc, "STREAM.UPDATE.mirrored", name="mirrored", mirror={"name": "log"}, description="edited")
             await ok(nc, "STREAM.CREATE.sourced", name="sourced", sources=[{"name": "log"}])
             await ok(nc, "STREAM.UPDATE.sourced", name="sourced", sources=[{"name": "log"}], description="edited")
+            await ok(nc, "STREAM.UPDATE.later", name="later", subjects=["later"], sources=from_2100, description="x")
             await nc.request("log", b"three", TIMEOUT)
             await reaches(nc, "sourced", second + 1)
             assert (await nc.jetstream(timeout=TIMEOUT).get_msg("sourced", second + 1)).data == b"three"
             both = [{"name": "log", "external": {"api": "$JS.eu.API"}}, {"name": "log"}]
             edited = await ok(nc, "STREAM.UPDATE.sourced", name="sourced", sources=both)
             assert len(edited["config"]["sources"]) == 2
+            assert (await ok(nc, "STREAM.INFO.later"))["state"]["messages"] == 1
 
 
 def replicated_bytes(node: Server) -> float:

@@ -75,7 +75,7 @@ impl Destination {
             let next = [self.position(id, epoch.mark)];
             let end = epochs.end(epoch.mark).unwrap_or(source.machine.tail().get());
             let predecessor = self.is_successor.then_some((0, epoch.mark));
-            let selection = Selection::new(&stream.spec, &settings, 0, predecessor).unwrap();
+            let selection = Selection::new(&stream.spec, &settings, (0, 0), predecessor).unwrap();
             let mut distributor = Distributor::new(&stream, id.to_string(), &selection, &next);
             let batches = source
                 .chunk(Sequence::new(next[0].max(epoch.start)), usize::MAX)

@@ -501,12 +501,14 @@ impl Sources {
         let (stream, source) = (&*task.stream, &task.source);
         // A start sequence does not apply to the source's further shards.
         let is_added = shard >= task.progress.lock().source_spec.original_shards();
+        let bounds = start::bounds(task, &self.local.cluster_name);
         let start = if is_added {
             0
         } else {
-            start::start_sequence(&self.local.broker, task, accesses, id).await?
+            start::start_sequence(&self.local.broker, task, accesses, id, &bounds).await?
         };
-        let selection = Selection::new(&stream.spec, source, start, pace.map(|_| (shard, epoch.epoch.mark)))?;
+        let predecessor = pace.map(|_| (shard, epoch.epoch.mark));
+        let selection = Selection::new(&stream.spec, source, (start, bounds.time_us), predecessor)?;
         let Epoch {
             epoch,
             position_key: mark,

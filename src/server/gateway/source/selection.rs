@@ -25,7 +25,7 @@ impl<'a> Selection<'a> {
     pub fn new(
         spec: &v1::StreamSpec,
         source: &'a v1::StreamSource,
-        start_sequence: u64,
+        (start_sequence, start_time_us): (u64, u64),
         predecessor: Option<(u32, u64)>,
     ) -> Result<Self, TransformError> {
         let is_mirror = jetstream::is_mirror(spec);
@@ -41,7 +41,7 @@ impl<'a> Selection<'a> {
             source,
             transforms: transforms.collect::<Result<_, _>>()?,
             start_sequence,
-            start_time_us: jetstream::start(spec, source).time_us,
+            start_time_us,
             is_mirror,
             is_jetstream_source: jetstream::has_rules(spec) && !is_mirror,
             predecessor,

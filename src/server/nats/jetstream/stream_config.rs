@@ -274,6 +274,23 @@ impl StreamConfig {
 
     /// Sets the sources and the transform of `spec`, whose other settings are complete. `old` is the previous configuration.
     fn set_origins(&self, spec: &mut v1::StreamSpec, old: &Self) -> ApiResult<()> {
+        let previous = spec.sources.clone();
+        let is_declared = |native: &v1::StreamSource| self.origins().any(|source| source.includes(native));
+        // After a failover, a source's start remains under its former name, where NATS clients do not see it.
+        let is_of_renamed_source = |start: &v1::SourceStart| {
+            let former = v1::StreamSource {
+                cluster: start.cluster.clone(),
+                stream: start.stream.clone(),
+                filter: start.filter.clone(),
+                subject: String::new(),
+            };
+            let mut candidates = previous
+                .iter()
+                .filter(|native| native.stream == former.stream && native.filter == former.filter);
+            !is_declared(&former)
+                && candidates.clone().all(|native| native.cluster != former.cluster)
+                && candidates.any(is_declared)
+        };
         // Keep the sources in other clusters that NATS clients do not see.
         spec.sources
             .retain(|native| !native.cluster.is_empty() && !old.origins().any(|source| source.includes(native)));
@@ -281,7 +298,9 @@ impl StreamConfig {
             let Some(settings) = settings else { return };
             settings.mirror = false;
             for start in &mut settings.starts {
-                (start.sequence, start.time_us) = (0, 0);
+                if !is_of_renamed_source(start) {
+                    (start.sequence, start.time_us) = (0, 0);
+                }
             }
         });
         for source in &self.sources {
