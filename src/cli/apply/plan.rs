@@ -17,6 +17,7 @@ use crate::lock::DEFAULT_LOCK_BUCKET;
 use crate::output;
 use crate::stream::losses::Losses;
 use crate::stream::remainders;
+use crate::stream::show::unreachable_shards;
 use crate::suggest::typo_distance;
 use crate::units::show_quantity;
 
@@ -412,7 +413,11 @@ impl<'a> Planner<'a> {
                 ));
             } else {
                 let stream = self.client.get_stream(&spec.name).await?;
-                let messages = show_quantity(stream.shards.iter().map(|shard| shard.messages).sum(), "message");
+                let messages = if unreachable_shards(&stream) == 0 {
+                    show_quantity(stream.shards.iter().map(|shard| shard.messages).sum(), "message")
+                } else {
+                    "an unknown number of messages".to_owned()
+                };
                 self.add(target_of(spec), Vec::new(), Action::DeleteStream(Box::new(stream)))
                     .loss = Some(messages);
             }

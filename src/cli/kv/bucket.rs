@@ -1,5 +1,6 @@
 //! `mainstem kv create`, `edit` and `info`.
 
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use clap::Args;
@@ -13,6 +14,7 @@ use crate::confirm::confirm;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::stream::losses::Losses;
+use crate::stream::show::{qualify_total, unreachable_shards};
 use crate::units::{self, show_count, show_duration_us, show_size, show_time_us};
 
 /// The shortest `--max-age` and `--marker-ttl` that the server accepts.
@@ -254,12 +256,18 @@ struct BucketJson {
     max_value_bytes: Option<u32>,
     revisions: u64,
     bytes: u64,
+    /// The number of shards that the totals omit. Absent if the totals are complete.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unreachable_shards: Option<NonZeroUsize>,
     created_us: u64,
 }
 
 fn show(bucket: &str, stream: Stream, format: Format) -> Result<(), Failure> {
     let revisions: u64 = stream.shards.iter().map(|shard| shard.messages).sum();
     let bytes: u64 = stream.shards.iter().map(|shard| shard.bytes).sum();
+    let unreachable_shards = NonZeroUsize::new(unreachable_shards(&stream));
+    let revisions_text = qualify_total(&stream, format!("{}, including markers", show_count(revisions)));
+    let size = qualify_total(&stream, show_size(bytes));
     let spec = stream.spec.unwrap_or_default();
     if format == Format::Json {
         let limits = spec.limits.unwrap_or_default();
@@ -275,6 +283,7 @@ fn show(bucket: &str, stream: Stream, format: Format) -> Result<(), Failure> {
             max_value_bytes: limits.max_message_bytes,
             revisions,
             bytes,
+            unreachable_shards,
             created_us: stream.created_us,
         });
     }
@@ -288,8 +297,8 @@ fn show(bucket: &str, stream: Stream, format: Format) -> Result<(), Failure> {
     pairs.extend(crate::stream::show::durability(&spec, stream.durability_lowered));
     pairs.extend([
         ("delete markers", delete_markers.to_owned()),
-        ("revisions", format!("{}, including markers", show_count(revisions))),
-        ("size", show_size(bytes)),
+        ("revisions", revisions_text),
+        ("size", size),
         ("created", show_time_us(stream.created_us)),
     ]);
     output::data(output::pairs(&pairs).as_bytes())

@@ -1,10 +1,12 @@
 //! JSON output of `mainstem stream`. Scripts depend on the field names.
 
+use std::num::NonZeroUsize;
+
 use serde::Serialize;
 use serde_json::json;
 
 use super::roles::Roles;
-use super::show::{group, partitioning, state, total};
+use super::show::{group, partitioning, state, total, unreachable_shards};
 use crate::client::proto::{DiscardPolicy, GetReportResponse, GroupReport, Replica, Shard, Stream};
 use crate::client::wire::options::{STREAM, SpecOption, Value};
 use crate::scheduled::{Scheduled, ScheduledJson};
@@ -33,6 +35,9 @@ pub(super) struct StreamJson {
     awaited_copies: Vec<String>,
     messages: u64,
     bytes: u64,
+    /// The number of shards that the totals omit. Absent if the totals are complete.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unreachable_shards: Option<NonZeroUsize>,
     shards: Vec<ShardJson>,
 }
 
@@ -60,6 +65,7 @@ pub(super) fn stream_json(stream: &Stream) -> StreamJson {
         awaited_copies: stream.awaited_copies.clone(),
         messages,
         bytes,
+        unreachable_shards: NonZeroUsize::new(unreachable_shards(stream)),
         shards: stream.shards.iter().map(shard_json).collect(),
     }
 }

@@ -73,14 +73,36 @@ pub(super) fn total(stream: &Stream) -> (u64, u64) {
     )
 }
 
-/// Formats the number of messages and their size. Returns `None` if no replica of any shard is reachable.
-fn show_total(stream: &Stream) -> Option<(String, String)> {
-    let is_unreachable = |shard: &Shard| shard.leader_node.is_none() && shard.message_ids.is_none();
-    if stream.state() == StreamState::Active && stream.shards.iter().all(is_unreachable) {
-        return None;
+/// Returns whether no replica of a shard has responded. The server then describes the shard as empty.
+fn is_unreachable(stream: &Stream, shard: &Shard) -> bool {
+    stream.state() == StreamState::Active && shard.leader_node.is_none() && shard.message_ids.is_none()
+}
+
+/// Returns the number of shards that are missing from a stream's totals.
+pub(crate) fn unreachable_shards(stream: &Stream) -> usize {
+    stream
+        .shards
+        .iter()
+        .filter(|shard| is_unreachable(stream, shard))
+        .count()
+}
+
+/// Marks a total of a stream's shards as a lower bound, or as unknown, if some shards are unreachable.
+pub(crate) fn qualify_total(stream: &Stream, formatted: String) -> String {
+    match unreachable_shards(stream) {
+        0 => formatted,
+        count if count == stream.shards.len() => "unknown".to_owned(),
+        _ => format!("at least {formatted}"),
     }
+}
+
+/// Formats the number of messages and their size.
+fn show_total(stream: &Stream) -> (String, String) {
     let (messages, bytes) = total(stream);
-    Some((show_count(messages), show_size(bytes)))
+    (
+        qualify_total(stream, show_count(messages)),
+        qualify_total(stream, show_size(bytes)),
+    )
 }
 
 pub(super) fn list(streams: &[Stream], roles: &Roles) -> Table {
@@ -97,7 +119,7 @@ pub(super) fn list(streams: &[Stream], roles: &Roles) -> Table {
     ]);
     for stream in streams {
         let spec = stream.spec.clone().unwrap_or_default();
-        let (messages, size) = show_total(stream).unwrap_or_default();
+        let (messages, size) = show_total(stream);
         let last = stream.shards.iter().filter_map(|s| s.last_time_us).max();
         table.add_row([
             spec.name,
@@ -122,7 +144,7 @@ pub(super) fn describe(stream: &Stream) -> String {
 pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String)> {
     let spec = stream.spec.clone().unwrap_or_default();
     let limits = spec.limits.unwrap_or_default();
-    let (messages, bytes) = total(stream);
+    let (messages, size) = show_total(stream);
     let retention = match spec.retention() {
         RetentionPolicy::Unspecified | RetentionPolicy::Limits => None,
         RetentionPolicy::Interest => Some("interest: until all consumers have acknowledged"),
@@ -149,11 +171,11 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
         ),
         ("replicas", spec.replicas.to_string()),
         ("placement", placement(spec.placement.as_ref())),
-        ("messages", show_count(messages)),
-        ("size", show_size(bytes)),
+        ("messages", messages),
+        ("size", size),
     ]);
     pairs.extend(options::lines(STREAM, &spec, Section::InfoLimits, number));
-    let total = |bytes: fn(&Shard) -> u64| show_size(stream.shards.iter().map(bytes).sum());
+    let total = |bytes: fn(&Shard) -> u64| qualify_total(stream, show_size(stream.shards.iter().map(bytes).sum()));
     if spec.is_tiered() || stream.shards.iter().any(|shard| shard.offloaded_bytes > 0) {
         let local = total(|shard| shard.bytes.saturating_sub(shard.offloaded_bytes));
         let (offloaded, waiting) = (total(|shard| shard.offloaded_bytes), total(|shard| shard.waiting_bytes));
@@ -275,12 +297,19 @@ pub(super) fn shards(stream: &Stream, report: &GetReportResponse) -> Table {
     ]);
     for shard in &stream.shards {
         let group = group(report, shard);
+        let if_known = |text: String| {
+            if is_unreachable(stream, shard) {
+                "unknown".to_owned()
+            } else {
+                text
+            }
+        };
         table.add_row([
             shard.index.to_string(),
-            shard.floor.to_string(),
-            shard.tail.to_string(),
-            show_count(shard.messages),
-            show_size(shard.bytes),
+            if_known(shard.floor.to_string()),
+            if_known(shard.tail.to_string()),
+            if_known(show_count(shard.messages)),
+            if_known(show_size(shard.bytes)),
             shard.last_time_us.map(show_time_us).unwrap_or_default(),
             group.map(|g| led_for(g, report.time_us)).unwrap_or_default(),
             shard.term.to_string(),
@@ -348,9 +377,11 @@ mod tests {
     fn totals_of_an_unreachable_stream_are_unknown() {
         let mut stream = Stream::default();
         stream.set_state(StreamState::Active);
-        stream.shards.push(Shard::default());
-        assert_eq!(show_total(&stream), None);
+        stream.shards = vec![Shard::default(); 2];
+        assert!(pairs(&stream, &Roles::default()).contains(&("messages", "unknown".to_owned())));
         stream.shards[0].message_ids = Some(0);
-        assert_eq!(show_total(&stream), Some(("0".to_owned(), "0 B".to_owned())));
+        assert_eq!(show_total(&stream).0, "at least 0");
+        stream.shards[1].message_ids = Some(0);
+        assert_eq!(show_total(&stream), ("0".to_owned(), "0 B".to_owned()));
     }
 }

@@ -237,7 +237,7 @@ fn stream_list(overview: &Overview, busiest: &[&StreamOverview]) -> Html {
         @for stream in busiest {
             tr data-key=(stream.view.id) {
                 td { (streams::link(stream)) }
-                td.number.wide { (format::bytes(stream.bytes)) }
+                td.number.wide { (streams::total(stream, format::bytes(stream.bytes))) }
                 td.number { (streams::trend(overview, &stream.publish_rate)) }
             }
         }
