@@ -169,8 +169,8 @@ impl BenchStream {
             }
             Err(e) => return Err(e.into()),
         };
+        let has_messages = crate::stream::show::may_have_messages(&stream);
         let spec = stream.spec.unwrap_or_default();
-        let has_messages = stream.shards.iter().any(|shard| shard.messages > 0);
         if !matches!(command, BenchCommand::Sub(_)) && has_messages && displaces_messages(&spec) {
             let question = format!("The benchmark's messages can replace those of stream {name}. Continue?");
             confirm(load.yes, &question)?;

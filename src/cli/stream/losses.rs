@@ -2,6 +2,7 @@
 
 use mainstem_protocol::wire::losses::{Loss, of_edit};
 
+use super::show::unreachable_shards;
 use crate::client::proto::get_request::By;
 use crate::client::proto::{GetFirstAtTime, Shard, Stream, StreamSpec};
 use crate::client::wire::options::{self, STREAM};
@@ -41,6 +42,11 @@ impl Losses {
         let (mut kinds, mut is_upper_bound) = (Vec::new(), false);
         let mut removed = vec![0; stream.shards.len()];
         for loss in of_edit(&old, &new) {
+            // An unreachable shard is described as empty, but applies the edit when it returns.
+            if unreachable_shards(&stream) > 0 {
+                kinds.push(loss);
+                continue;
+            }
             for (shard, removed) in stream.shards.iter().zip(&mut removed) {
                 let count = count(client, &wanted.name, shard, loss).await?;
                 let (Count::About(number) | Count::AtMost(number)) = count;
@@ -81,6 +87,9 @@ impl Losses {
     }
 
     pub fn count(&self) -> String {
+        if unreachable_shards(&self.counted) > 0 {
+            return "an unknown number of messages".to_owned();
+        }
         format!(
             "{} {} of {} messages",
             if self.is_upper_bound { "up to" } else { "about" },

@@ -103,8 +103,7 @@ pub(super) fn warn_of_protection(stream: &crate::client::proto::Stream) {
 /// Warns that a queue may still have messages that other streams have not copied.
 pub(super) fn warn_of_copies(stream: &crate::client::proto::Stream) {
     let copies = std::collections::BTreeSet::from_iter(stream.copied_by.iter().chain(&stream.awaited_copies));
-    let has_messages = stream.shards.iter().any(|shard| shard.messages > 0);
-    if !copies.is_empty() && (has_messages || show::unreachable_shards(stream) > 0) {
+    if !copies.is_empty() && show::may_have_messages(stream) {
         let names = Vec::from_iter(copies.into_iter().map(String::as_str)).join(", ");
         output::warning(format!("the stream may have messages that {names} has not copied yet"));
     }

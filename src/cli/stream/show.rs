@@ -87,6 +87,14 @@ pub(crate) fn unreachable_shards(stream: &Stream) -> usize {
         .count()
 }
 
+/// Returns false only if every shard is known to be empty.
+pub(crate) fn may_have_messages(stream: &Stream) -> bool {
+    stream
+        .shards
+        .iter()
+        .any(|shard| shard.messages > 0 || is_unreachable(stream, shard))
+}
+
 /// Marks a total of a stream's shards as a lower bound, or as unknown, if some shards are unreachable.
 pub(crate) fn qualify_total(stream: &Stream, formatted: String) -> String {
     match unreachable_shards(stream) {

@@ -11,6 +11,7 @@ use mainstem_protocol::wire::jetstream_keys::CONFIG_KEY;
 use mainstem_protocol::wire::successor::{RETURN_SUBJECTS, SUCCESSOR_KEY, TAKE_SUBJECTS, is_unfinished};
 use mainstem_protocol::wire::topics::{IMPORTED_ENDS, has_keyed_subjects, is_retired, key_prefix, retired_subject};
 
+use super::show::unreachable_shards;
 use super::spec::partitioning;
 use crate::client::proto::start_position::At;
 use crate::client::proto::{ConsumerSpec, Partitioning, RetentionPolicy, Stream, StreamSource, StreamSpec};
@@ -436,26 +437,26 @@ impl SuccessorArgs {
         }
         let deadline = Instant::now() + REPORT_INTERVAL;
         loop {
-            let kept: u64 = client
-                .get_stream(&self.name)
-                .await?
-                .shards
-                .iter()
-                .map(|shard| shard.messages)
-                .sum();
-            let shards = client.get_stream(&self.successor).await?.shards;
+            let old = client.get_stream(&self.name).await?;
+            let new = client.get_stream(&self.successor).await?;
+            let is_counted = unreachable_shards(&old) + unreachable_shards(&new) == 0;
+            let kept: u64 = old.shards.iter().map(|shard| shard.messages).sum();
             let first = old_spec.first_sequence.max(1);
-            let copied: u64 = shards.iter().map(|shard| shard.tail.saturating_sub(first)).sum();
-            if copied >= kept {
+            let copied: u64 = new.shards.iter().map(|shard| shard.tail.saturating_sub(first)).sum();
+            if is_counted && copied >= kept {
                 return Ok(());
             }
             // The shards may not have reported their last messages yet.
             if Instant::now() >= deadline {
-                let message = format!(
-                    "{} cannot accept {} of the messages; the log of its leader says why",
-                    self.successor,
-                    kept - copied
-                );
+                let message = if is_counted {
+                    format!(
+                        "{} cannot accept {} of the messages; the log of its leader says why",
+                        self.successor,
+                        kept - copied
+                    )
+                } else {
+                    "the copies cannot be counted while a shard is unreachable; run the command again".to_owned()
+                };
                 return Err(Failure::new(Exit::Failed, message));
             }
             tokio::time::sleep(POLL_INTERVAL).await;

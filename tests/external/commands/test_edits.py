@@ -9,7 +9,7 @@ import time
 import pytest
 
 from mainstem import Client
-from servers import cluster, program, server, stream  # noqa: F401
+from servers import cli, cluster, program, server, stream, until  # noqa: F401
 
 
 @pytest.fixture
@@ -124,6 +124,20 @@ def test_streams_with_one_replica_are_named(cluster):  # noqa: F811
     listed = run("cluster report").stdout.split("streams with one replica")[1].split("\n\n")[0]
     assert "single" in listed
     assert "safe" not in listed
+
+
+def test_lower_limit_of_an_unreachable_stream_needs_confirmation(cluster):  # noqa: F811
+    cli(cluster[0].address, "stream", "create", "single", "--replicas=1")
+    cli(cluster[0].address, "pub", "single", "kept")
+    [replica] = json.loads(cli(cluster[0].address, "stream", "info", "single", "--json"))["shards"][0]["replicas"]
+    holder = cluster[int(replica["node_name"].removeprefix("n")) - 1]
+    holder.kill()
+    address = next(node.address for node in cluster if node is not holder)
+    until(lambda: "unknown" in cli(address, "stream", "ls"))
+    command = [program(), "--server", address, "stream", "edit", "single", "--max-age=1s"]
+    done = subprocess.run(command, input="", capture_output=True, text=True, timeout=30, check=False)
+    assert done.returncode == 2
+    assert "an unknown number of messages" in done.stderr
 
 
 def test_prune_spares_a_lock_that_is_taken_during_the_prompt(run, client, server, stream, tmp_path):  # noqa: F811
