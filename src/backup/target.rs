@@ -74,6 +74,9 @@ pub struct RestoredStream {
     pub disabled_settings: Vec<String>,
     /// The streams for which a queue keeps its finished messages, until they have it as a source again.
     pub awaited_copies: Vec<String>,
+    /// Whether a source or `republish` was paused when the stream was finished. Restoring its owner resumes it.
+    #[serde(skip)]
+    pub has_paused_settings: bool,
     #[serde(skip)]
     pub warnings: Vec<RestoreWarning>,
 }
@@ -190,6 +193,7 @@ impl<'a> RestoreTarget<'a> {
             messages: stream.shards.iter().map(|shard| shard.messages).sum(),
             tails: stream.shards.iter().map(|shard| shard.tail).collect(),
             awaited_copies: stream.awaited_copies,
+            has_paused_settings: stream.owners.iter().any(|owner| owner.paused),
             stream_id: stream.stream_id,
             resumed: self.begun.resumed,
             already_restored: self.begun.finished,

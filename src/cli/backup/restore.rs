@@ -10,7 +10,7 @@ use mainstem_backup::{
 use serde::Serialize;
 
 use super::rate;
-use super::restored::{adapt, stream_names, warn_of_settings};
+use super::restored::{adapt, stream_names, warn_of_paused_settings, warn_of_settings};
 use super::selection::Selection;
 use crate::client::Client;
 use crate::connect::{Connect, Globals};
@@ -199,6 +199,11 @@ impl RestoreArgs {
                         previous.print();
                     }
                 }
+            }
+        }
+        for StreamReport { restored, .. } in &report.streams {
+            if restored.has_paused_settings {
+                warn_of_paused_settings(&connect.client_in(globals, &restored.namespace)?, restored).await;
             }
         }
         if plans.len() > 1 {

@@ -27,6 +27,26 @@ pub(crate) fn warn_of_settings(spec: &StreamSpec, restored: &RestoredStream) {
     warn_of_disabled_settings(&restored.namespace, &restored.stream, spec, &restored.disabled_settings);
 }
 
+/// Names the sources and the `republish` setting that are still paused. `client` must use the stream's namespace.
+pub(crate) async fn warn_of_paused_settings(client: &Client, restored: &RestoredStream) {
+    if !restored.has_paused_settings {
+        return;
+    }
+    let (namespace, stream) = (&restored.namespace, &restored.stream);
+    let name = qualified(namespace, stream);
+    let owners = match client.get_stream(stream).await {
+        Ok(described) => described.owners,
+        Err(error) => return output::warning(format_args!("{name}: its settings may be paused: {error}")),
+    };
+    for owner in owners.iter().filter(|owner| owner.paused) {
+        output::warning(format_args!(
+            "{name}: {} is paused, because its owner {} has no rights for it here; to become the owner, run `mainstem stream \
+             adopt {stream} --namespace {namespace}`",
+            owner.setting, owner.user
+        ));
+    }
+}
+
 /// Shows the command that gives a restored stream the settings of `spec` that `paths` name.
 fn warn_of_disabled_settings(namespace: &str, stream: &str, spec: &StreamSpec, paths: &[String]) {
     let name = qualified(namespace, stream);

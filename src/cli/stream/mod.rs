@@ -103,7 +103,8 @@ enum StreamCommand {
     /// owner in the header `Mainstem-Schedule-Owner`. A message with a single delivery time is always delivered.
     ///
     /// In a mirror, the owner `bob` becomes `eu/bob`, who needs the same right there after a promotion. The settings of an
-    /// operator or an administrator belong to the cluster `eu/` there, and do not pause unless they were already paused.
+    /// operator or an administrator belong to the cluster `eu/` there. Only sources and `republish` that were already paused
+    /// stay paused.
     Adopt {
         /// Stream name
         name: String,

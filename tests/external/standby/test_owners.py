@@ -281,7 +281,7 @@ def test_a_restored_source_does_not_run_as_a_namesake(deployment, tmp_path):
     with close(other, tmp_path):
         other.run("stream create payments")
         other.run("user create bob --no-key --read payments")
-        other.run(f"backup restore copy --keep-settings --from {tmp_path}/backup")
+        assert "stream adopt copy" in other.run(f"backup restore copy --keep-settings --from {tmp_path}/backup")
         assert "eu/bob owns source payments; PAUSED" in other.run("stream info copy")
 
 

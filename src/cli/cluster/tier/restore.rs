@@ -8,7 +8,7 @@ use mainstem_backup::{RestoreOptions, RestoreTarget, with_qualified_owners};
 
 use super::retrying;
 use super::stored::{Source, StoredStream};
-use crate::backup::restored::{adapt, stream_names, warn_of_settings};
+use crate::backup::restored::{adapt, stream_names, warn_of_paused_settings, warn_of_settings};
 use crate::client::Client;
 use crate::client::proto::{
     DiscardPolicy, Limits, RestoreStoredShardRequest, RestoredShard, RetentionPolicy, Shard, StoredShard, Stream,
@@ -115,6 +115,7 @@ impl RestoreArgs {
             .into_iter()
             .for_each(output::warning);
         warn_of_settings(&spec, &restored);
+        warn_of_paused_settings(client, &restored).await;
         restore_limits(client, name, original_limits).await
     }
 
