@@ -348,6 +348,7 @@ fn hint(e: &ClientError) -> Option<String> {
              server closes every connection, check that the address has the client port (7411 by default). The server \
              may also require a valid client certificate: check --tls-cert and --tls-key"
         }
+        "NOT_SETTLED" => "check the result before you retry",
         "STREAM_IS_MIRROR" if e.cluster().is_some() => "send the command to the stream's writer",
         reason::BAD_CONFIG | reason::BAD_MESSAGE | "CLIENT_NOT_FOUND" => return None,
         _ if e.is_not_found() => "`mainstem stream ls` lists the streams",

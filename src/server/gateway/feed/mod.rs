@@ -174,7 +174,11 @@ fn check_not_fenced(stream: &StreamView) -> Result<(), ServiceError> {
     let Some(writer) = stream.taken_over_by() else {
         return Ok(());
     };
-    let message = format!("the origin's copy is out of date: the stream has failed over to cluster {writer:?}");
+    let message = format!(
+        "the origin's copy is out of date: the stream has failed over to cluster {writer:?}; run `mainstem mirror rejoin {}` \
+         in the origin",
+        stream.spec.name
+    );
     Err(ServiceError::new(reason::MIRROR_FAILED, message))
 }
 
