@@ -5,6 +5,9 @@
 //! name end together, once that many sources of streams with the name are declared at the same time. The rule depends only on
 //! the current holds, so neither the order nor the repetition of declarations matters.
 //!
+//! A hold belongs to the queue's name. A removed queue receives declarations while it can be undeleted, and the next queue with
+//! its name [inherits](inherited) its holds.
+//!
 //! The copying stream records which of its sources are *unconfirmed*: the queue's cluster is not known to have stored their holds.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,8 +42,7 @@ pub fn copied_by(holds: &[SourceHold]) -> Vec<String> {
 
 /// Returns the sorted names of the awaited streams, once for each source that they have yet to add.
 pub fn awaited_copies(holds: &[SourceHold]) -> Vec<String> {
-    let awaited = holds.iter().filter(|hold| hold.is_awaited());
-    let mut missing = Vec::from_iter(awaited.map(|hold| hold.destination.clone()));
+    let mut missing = awaited_names(holds);
     missing.sort();
     for name in copied_by(holds) {
         if let Ok(at) = missing.binary_search(&name) {
@@ -89,6 +91,55 @@ pub fn after_declaration(current: &[SourceHold], cluster: &str, now_us: u64, wan
         }
     }
     without_satisfied(holds)
+}
+
+/// Returns the holds with which a created or undeleted queue starts. `namesake` has those of the last removed queue with its name.
+pub fn inherited(own: &[SourceHold], namesake: &[SourceHold]) -> Vec<SourceHold> {
+    let mut holds = own.to_vec();
+    for hold in namesake {
+        let is_same = |one: &SourceHold| one.id == hold.id && one.cluster == hold.cluster;
+        match holds.iter().position(is_same) {
+            Some(at) if holds[at].destination.is_empty() => holds[at].destination.clone_from(&hold.destination),
+            Some(_) => {}
+            None => holds.push(hold.clone()),
+        }
+    }
+    awaiting(&holds, union(awaited_names(own), awaited_names(namesake)))
+}
+
+/// Returns the holds of a restored queue that has inherited `current`, and whose backup lists the sources `expected`.
+///
+/// An inherited hold does not satisfy an awaited one, because its stream may have been removed in order to be restored too.
+pub fn restored(current: &[SourceHold], expected: Vec<String>) -> Vec<SourceHold> {
+    let mut holds = current.to_vec();
+    for hold in &mut holds {
+        if expected.contains(&hold.destination) {
+            hold.destination.clear();
+        }
+    }
+    awaiting(&holds, union(expected, awaited_names(current)))
+}
+
+/// Returns whether the other copies of a queue must await more sources after its holds change from `old` to `new`.
+pub fn expects_more(old: &[SourceHold], new: &[SourceHold]) -> bool {
+    let old = expected(old);
+    old.len() < union(old.clone(), expected(new)).len()
+}
+
+fn awaited_names(holds: &[SourceHold]) -> Vec<String> {
+    let awaited = holds.iter().filter(|hold| hold.is_awaited());
+    awaited.map(|hold| hold.destination.clone()).collect()
+}
+
+/// Returns each name as often as it occurs in the list that has more of it.
+fn union(mut names: Vec<String>, mut others: Vec<String>) -> Vec<String> {
+    for name in &names {
+        if let Some(at) = others.iter().position(|other| other == name) {
+            others.swap_remove(at);
+        }
+    }
+    names.append(&mut others);
+    names
 }
 
 fn without_satisfied(mut holds: Vec<SourceHold>) -> Vec<SourceHold> {
@@ -176,6 +227,47 @@ mod tests {
         assert_eq!(unconfirmed(None, &all, Some(&restoring)), all.sources);
         all.sealed = true;
         assert!(unconfirmed(Some(&old), &all, None).is_empty());
+    }
+
+    #[test]
+    fn next_queue_with_a_name_starts_with_every_hold() {
+        let declared = |cluster: &str, id: u64, name: &str| {
+            after_declaration(&[], cluster, 7, &Wanted::from([(id, name.to_owned())]))
+        };
+        let cases = [
+            Vec::new(),
+            declared("us", 1, NAME),
+            declared("us", 1, ""),
+            declared("us", 2, NAME),
+            declared("ap", 1, NAME),
+            declared("ap", 3, "other"),
+            awaiting(&[], vec![NAME.to_owned()]),
+            awaiting(&[], vec!["other".to_owned()]),
+            awaiting(&declared("us", 1, NAME), vec![NAME.to_owned(); 2]),
+        ];
+        let keeps = |holds: &[SourceHold], former: &[SourceHold]| {
+            former
+                .iter()
+                .filter(|hold| !hold.is_awaited())
+                .all(|hold| holds.iter().any(|one| one.id == hold.id && one.cluster == hold.cluster))
+        };
+        for namesake in &cases {
+            assert_eq!(inherited(&[], namesake), *namesake);
+            assert_eq!(inherited(namesake, namesake), *namesake);
+            assert_eq!(expects_more(&[], namesake), !expected(namesake).is_empty());
+            assert!(!expects_more(namesake, namesake) && !expects_more(namesake, &[]));
+            for own in &cases {
+                let undeleted = inherited(own, namesake);
+                assert!(keeps(&undeleted, own) && keeps(&undeleted, namesake));
+                assert!(!expects_more(&undeleted, own), "{own:?} {namesake:?}");
+                assert!(!expects_more(&undeleted, namesake), "{own:?} {namesake:?}");
+
+                let holds = restored(namesake, expected(own));
+                assert!(keeps(&holds, namesake));
+                assert!(!expects_more(&holds, own) && !expects_more(&holds, namesake));
+                assert!(expected(own).iter().all(|name| awaited_copies(&holds).contains(name)));
+            }
+        }
     }
 
     #[derive(Debug, Clone, Copy)]

@@ -338,6 +338,24 @@ impl StreamAdmin {
             .map(drop)
     }
 
+    /// Replaces the holds of a removed queue. Fails if `stream` is not the latest revision.
+    #[boxed]
+    pub async fn set_removed_holds(&self, stream: &StreamView, holds: pb::SourceHolds) -> Result<(), AdminError> {
+        let (namespace, name) = stream.key();
+        let update = pb::UpdateStream {
+            namespace,
+            name,
+            base_revision: stream.revision.get(),
+            stream_id: stream.id.to_string(),
+            holds: Some(holds),
+            ..pb::UpdateStream::default()
+        };
+        if let MetaOutcome::Rejected(rejection) = self.propose_update(&Origin::default(), update).await? {
+            return Err(AdminError::Refused(rejection));
+        }
+        Ok(())
+    }
+
     /// Replaces the state of a pending change of the standby.
     pub async fn set_standby_change(&self, stream: &StreamView, change: pb::StandbyChange) -> Result<(), AdminError> {
         let update = pb::UpdateStream {

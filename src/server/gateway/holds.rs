@@ -28,6 +28,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::Gateway;
 use crate::control::Origin;
+use crate::control::operations::StandbyNeed;
 use crate::control::view::StreamView;
 use crate::error::CallError;
 use crate::in_flight::InFlightCalls;
@@ -46,6 +47,8 @@ const EMPTY_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 const DECLARATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the read barrier on the catalog. A cluster without a quorum must respond within [`DECLARATION_TIMEOUT`].
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for one report of a queue's standby.
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that a client's request waits for its holds, and the interval between its attempts.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -73,6 +76,15 @@ fn relay_target(stream: &StreamView) -> Option<&str> {
         return None;
     }
     stream.lags_behind().filter(|origin| !origin.is_empty())
+}
+
+fn is_undeletable(stream: &StreamView) -> bool {
+    stream.state == v1::StreamState::Removed && !stream.doomed
+}
+
+/// Returns whether declarations change a queue's holds. A queue keeps its initial holds while it is created or restored.
+fn receives_declarations(queue: &StreamView) -> bool {
+    is_shared(queue) || is_undeletable(queue)
 }
 
 /// Returns whether a stream does not have the hold `id` of `cluster`, although it is below its limit of holds.
@@ -172,14 +184,28 @@ impl Gateway {
         origin.filter(|origin| !origin.is_empty()).unwrap_or(own).to_owned()
     }
 
-    /// Returns the local copy of a declared source, if its acks delete messages.
-    fn stream_to_hold(&self, source: &pb::DeclaredSource) -> Option<Arc<StreamView>> {
-        let stream = self.local.control.view().stream(&source.namespace, &source.stream)?;
+    /// Returns the removed queues that can be undeleted.
+    fn removed_queues(&self) -> Vec<Arc<StreamView>> {
+        let mut streams = self.local.control.view().transitional_streams();
+        streams.retain(|stream| is_undeletable(stream) && deletes_on_ack(&stream.spec));
+        streams
+    }
+
+    /// Returns the local queues that a declared source names: the current one, and those among `removed`.
+    fn queues_named_by(&self, source: &pb::DeclaredSource, removed: &[Arc<StreamView>]) -> Vec<Arc<StreamView>> {
+        let namesakes = removed
+            .iter()
+            .filter(|stream| stream.spec.namespace == source.namespace && stream.spec.name == source.stream);
+        let mut queues: Vec<Arc<StreamView>> = namesakes.cloned().collect();
+        queues.extend(self.local.control.view().stream(&source.namespace, &source.stream));
         let is_copy = |copy: &pb::StreamCopy| {
             !copy.detached && (copy.cluster == source.cluster || copy.first_origin == source.cluster)
         };
-        let is_named = source.cluster == self.local.cluster_name || stream.copy.as_ref().is_some_and(is_copy);
-        (is_named && is_shared(&stream) && deletes_on_ack(&stream.spec)).then_some(stream)
+        queues.retain(|stream| {
+            let is_named = source.cluster == self.local.cluster_name || stream.copy.as_ref().is_some_and(is_copy);
+            is_named && deletes_on_ack(&stream.spec)
+        });
+        queues
     }
 
     /// Makes the holds of `cluster` match its declaration. Returns whether they do.
@@ -188,11 +214,14 @@ impl Gateway {
             return false;
         }
         let held = self.local.control.view().streams_with_holds().into_iter();
-        let held = held.filter(|stream| stream.state == v1::StreamState::Active);
+        let held = held.filter(|stream| receives_declarations(stream));
         let mut wanted: BTreeMap<_, _> = held.map(|stream| (stream.id, (stream, Wanted::new()))).collect();
-        let mut direct = BTreeSet::new();
+        let (mut direct, removed) = (BTreeSet::new(), self.removed_queues());
         for source in &declared.sources {
-            if let Some(stream) = self.stream_to_hold(source) {
+            for stream in self.queues_named_by(source, &removed) {
+                if !receives_declarations(&stream) {
+                    continue;
+                }
                 if source.cluster == self.local.cluster_name {
                     direct.insert(source.id);
                 }
@@ -228,12 +257,14 @@ impl Gateway {
     }
 
     async fn amend_holds(&self, stream: Arc<StreamView>, update: pb::UpdateStream) -> bool {
-        let result = self
-            .local
-            .control
-            .streams()
-            .amend(&stream, update, Origin::default())
-            .await;
+        let streams = self.local.control.streams();
+        let result = if is_undeletable(&stream) {
+            streams
+                .set_removed_holds(&stream, update.holds.unwrap_or_default())
+                .await
+        } else {
+            streams.amend(&stream, update, Origin::default()).await
+        };
         if let Err(error) = &result {
             tracing::debug!(stream = %stream.spec.name, %error, "cannot update the holds of sources; retrying");
         }
@@ -262,11 +293,12 @@ impl Gateway {
         }
     }
 
-    /// Returns whether a needed hold is not in force here, or at an origin with an active link. `is_current` is false if this node's
-    /// catalog may be stale.
+    /// Returns whether a needed hold is not in force here, at a synchronous standby, or at an origin with an active link.
+    /// `is_current` is false if this node's catalog may be stale.
     async fn is_pending(&self, cluster: &str, declared: &pb::DeclaredSources, is_current: bool) -> bool {
         let view = self.local.control.view();
-        let mut origins = BTreeSet::<String>::new();
+        let (mut origins, removed) = (BTreeSet::<String>::new(), self.removed_queues());
+        let mut mirrored = BTreeMap::<StreamId, Arc<StreamView>>::new();
         for source in &declared.sources {
             if !declared.needed.contains(&source.id) {
                 continue;
@@ -275,15 +307,32 @@ impl Gateway {
             if is_direct && !is_current && view.stream(&source.namespace, &source.stream).is_none() {
                 return true;
             }
-            let Some(stream) = self.stream_to_hold(source) else {
-                continue;
-            };
-            if misses_hold(&stream, cluster, source.id) || !view.shards_behind(stream.id).is_empty() {
-                return true;
+            for stream in self.queues_named_by(source, &removed) {
+                let is_missing = misses_hold(&stream, cluster, source.id);
+                if is_missing && (receives_declarations(&stream) || stream.state == v1::StreamState::Creating) {
+                    return true;
+                }
+                if !is_shared(&stream) {
+                    continue;
+                }
+                if !view.shards_behind(stream.id).is_empty() {
+                    return true;
+                }
+                if is_direct && declared.hops < HOPS_MAX {
+                    origins.extend(relay_target(&stream).map(str::to_owned));
+                }
+                if stream.awaits_standby() && !stream.is_lowered() && stream.written_elsewhere().is_none() {
+                    mirrored.insert(stream.id, stream);
+                }
             }
-            if is_direct && declared.hops < HOPS_MAX {
-                origins.extend(relay_target(&stream).map(str::to_owned));
-            }
+        }
+        // A new hold advances the settings revision, which the standby adopts only after it has stored the hold.
+        let mut checks = Vec::new();
+        for stream in mirrored.values() {
+            checks.push(self.standby_has_holds(stream));
+        }
+        if join_all(checks).await.contains(&false) {
+            return true;
         }
         for origin in origins {
             let relayed = pb::DeclaredSources {
@@ -301,6 +350,11 @@ impl Gateway {
             }
         }
         false
+    }
+
+    async fn standby_has_holds(&self, queue: &StreamView) -> bool {
+        let report = timeout(STANDBY_TIMEOUT, self.check_report(queue, StandbyNeed::Settings)).await;
+        matches!(report, Ok(Ok(())))
     }
 
     async fn declare_remotely(

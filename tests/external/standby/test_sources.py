@@ -237,3 +237,38 @@ def test_a_source_that_was_added_during_a_pause_is_confirmed_without_a_request(d
     us.run("gateway resume eu")
     eventually(lambda: "has not confirmed" not in us.run("cluster health", succeeds=None))
     assert list(eu.client.stream("jobs").proto.copied_by) == ["archive"]
+
+
+def test_a_hold_belongs_to_the_name_of_its_queue(deployment, tmp_path):
+    eu, us = deployment.add("eu"), deployment.add("us")
+    queues = ("undeleted", "restored", "recreated")
+    for queue in queues:
+        eu.client.create_stream(queue, retention="interest")
+    eu.run(f"backup run nightly --to {tmp_path}/backup")
+    eu.run("stream rm undeleted --yes")
+    us.run("stream create archive " + " ".join(f"--source eu:{queue}" for queue in queues))
+    us.run("gateway pause eu")
+    for queue in queues[1:]:
+        eu.run(f"stream rm {queue} --yes")
+    eu.run("stream undelete undeleted")
+    eu.run(f"backup restore restored --from {tmp_path}/backup")
+    eu.client.create_stream("recreated", retention="interest")
+    for queue in queues:
+        assert list(eu.client.stream(queue).proto.copied_by) == ["archive"], queue
+        publish(eu, queue, [queue])
+    us.run("gateway resume eu")
+    eventually(lambda: sorted(us.payloads("archive")) == sorted(queues))
+    eventually(lambda: all(is_empty(eu, queue) for queue in queues))
+
+
+def test_a_confirmed_hold_survives_a_forced_promotion_of_the_standby(deployment, regions):
+    eu, us = regions
+    create_stream(eu, us, "jobs", retention="work-queue")
+    eu.client.create_consumer("jobs", "workers")
+    ap = deployment.add("ap")
+    ap.run("gateway pause us")
+    ap.run("stream create archive --source eu:jobs")
+    deployment.lose(eu)
+    us.run("mirror promote jobs --force --yes")
+    jobs = us.client.stream("jobs").proto
+    assert [*jobs.copied_by, *jobs.awaited_copies] == ["archive"]

@@ -112,6 +112,7 @@ impl MetaMachine {
             self.streams.mark_replaced_buckets(sink, spec);
         }
         let unconfirmed_sources = self.unconfirmed_sources(None, spec, create.copy.as_ref());
+        let holds = self.initial_holds(spec, &create.holds);
         let stream = self.streams.put(
             sink,
             pb::StreamRecord {
@@ -129,13 +130,53 @@ impl MetaMachine {
                 inherited: create.inherited.clone(),
                 declaration: create.declaration.clone(),
                 owners: create.owners.clone(),
-                holds: create.holds.clone(),
+                holds,
                 unconfirmed_sources,
                 shared_with: self.cluster.shared_with(create.copy.as_ref()),
                 ..pb::StreamRecord::default()
             },
         );
         Ok(Commit::Record(cluster, MetaOutcome::StreamCreated(stream)))
+    }
+
+    /// Returns the holds of a stream that takes its name. A permanently deleted queue passes on none, because its record
+    /// can disappear at any time.
+    fn initial_holds(&self, spec: &StreamSpec, own: &[pb::SourceHold]) -> Vec<pb::SourceHold> {
+        if !spec.is_queue() || !Feature::SourceRetention.is_active(self.cluster.version()) {
+            return own.to_vec();
+        }
+        let removed = self.streams.iter().filter(|stream| !is_live(stream) && !stream.doomed);
+        let namesakes = removed.filter(|stream| {
+            let theirs = spec_of(stream);
+            theirs.is_queue() && theirs.namespace == spec.namespace && theirs.name == spec.name
+        });
+        match namesakes.max_by_key(|stream| (stream.removed_us, stream.created_us)) {
+            Some(last) => crate::wire::holds::inherited(own, &last.holds),
+            None => own.to_vec(),
+        }
+    }
+
+    /// Replaces the holds of a removed queue. Its shards receive them if it is undeleted.
+    fn update_removed_holds(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        update: &pb::UpdateStream,
+        holds: &pb::SourceHolds,
+    ) -> Applied {
+        let stream = self.streams.by_id(&update.stream_id)?;
+        if is_live(&stream) || stream.doomed || stream.revision != update.base_revision {
+            return Err(MetaRejection::RevisionMismatch {
+                name: update.name.clone(),
+                actual: Revision::new(stream.revision),
+            });
+        }
+        let changed = pb::StreamRecord {
+            revision: stream.next_revision(),
+            holds: holds.holds.clone(),
+            ..pb::StreamRecord::clone(&stream)
+        };
+        let stream = self.streams.put(sink, changed);
+        Ok(Commit::Revision(MetaOutcome::StreamUpdated(stream)))
     }
 
     fn unconfirmed_sources(
@@ -152,6 +193,11 @@ impl MetaMachine {
     }
 
     pub(super) fn update_stream(&mut self, sink: &mut dyn ShardSink, update: &pb::UpdateStream) -> Applied {
+        if let (None, Some(holds)) = (&update.spec, &update.holds)
+            && Feature::SourceRetention.is_active(self.cluster.version())
+        {
+            return self.update_removed_holds(sink, update, holds);
+        }
         let stream = self.streams.by_name(&update.namespace, &update.name)?;
         let name = || update.name.clone();
         let is_other = !update.stream_id.is_empty() && update.stream_id != stream.stream_id;
@@ -187,16 +233,19 @@ impl MetaMachine {
         let declaration = update.declaration.clone().or_else(|| stream.declaration.clone());
         let goes_live =
             Feature::Successors.is_active(self.cluster.version()) && is_unfinished(old) && !is_unfinished(new);
+        let holds = update.holds.as_ref().map_or(&stream.holds, |new| &new.holds).clone();
+        let adds_holds = Feature::SourceRetention.is_active(self.cluster.version())
+            && accepts_publishes(stream.copy.as_ref())
+            && crate::wire::holds::expects_more(&stream.holds, &holds);
         let awaits_standby = self.cluster.has(FrozenRule::CompleteCopies)
             && new.is_mirrored()
-            && (goes_live || spec::changes_confirmed(old, new));
+            && (goes_live || adds_holds || spec::changes_confirmed(old, new));
         let settings_revision = match update.settings_revision {
             Some(theirs) => theirs,
             None if awaits_standby => stream.settings_revision.wrapping_add(1),
             None => stream.settings_revision,
         };
         let owners = update.owners.clone().or_else(|| stream.owners.clone());
-        let holds = update.holds.as_ref().map_or(&stream.holds, |new| &new.holds).clone();
         // After a rescue, the shards may have different settings, so even an unchanged spec is applied.
         if spec::difference(old, new).is_none()
             && stream.rescued_revision == 0
@@ -326,6 +375,7 @@ impl MetaMachine {
             && spec_of(&stream).is_mirrored()
             && accepts_publishes(stream.copy.as_ref());
         let unconfirmed_sources = self.unconfirmed_sources(None, spec_of(&stream), stream.copy.as_ref());
+        let holds = self.initial_holds(spec_of(&stream), &stream.holds);
         // The stream returns to the "creating" state, because it may have been removed before all its shards existed.
         // The proposing node checks the shards and then activates the stream.
         let stream = self.streams.put(
@@ -338,6 +388,7 @@ impl MetaMachine {
                 removed_us: None,
                 removed_until_us: 0,
                 was_replaced: false,
+                holds,
                 unconfirmed_sources,
                 fenced_from_us: if stream.was_replaced {
                     time_us

@@ -202,7 +202,7 @@ fn of_unconfirmed_source(stream: &StreamView) -> Option<Finding> {
 /// Reports a queue that keeps growing until another stream adds it as a source.
 fn of_awaited_copy(queue: &StreamView) -> Option<Finding> {
     let copy = holds::awaited_copies(&queue.holds).into_iter().next()?;
-    if queue.written_elsewhere().is_some() || is_unfinished(&queue.spec) {
+    if queue.state == v1::StreamState::Removed || queue.written_elsewhere().is_some() || is_unfinished(&queue.spec) {
         return None;
     }
     let name = &queue.spec.name;

@@ -157,9 +157,13 @@ impl Gateway {
 
     async fn apply_remote_state(&self, cluster: &str, theirs: &pb::CopyState) {
         if let Some(stream) = StreamId::parse(&theirs.stream_id) {
+            let settings_revision = self.inherit_holds(stream, cluster, theirs).await;
             let announced = Event::Announced(Box::new(Announcement {
                 cluster: cluster.to_owned(),
-                state: theirs.clone(),
+                state: pb::CopyState {
+                    settings_revision,
+                    ..theirs.clone()
+                },
             }));
             self.handle(stream, announced).await;
             if let Err(error) = self.inherit(stream, cluster, theirs.inheritance.as_ref()).await {

@@ -17,6 +17,32 @@ impl Gateway {
         }
     }
 
+    /// Stores the holds that `cluster` has announced, and returns the settings revision that the mirror may adopt. The writer
+    /// takes its own revision as proof that the standby has the holds.
+    pub(super) async fn inherit_holds(&self, stream: StreamId, cluster: &str, theirs: &pb::CopyState) -> u64 {
+        let view = self.local.control.view();
+        let mirror = view
+            .stream_by_id(stream)
+            .filter(|stream| view.inherits_state(stream, cluster));
+        let (Some(mirror), Some(inheritance)) = (mirror, &theirs.inheritance) else {
+            return theirs.settings_revision;
+        };
+        let holds = holds::awaiting(&mirror.holds, inheritance.expected_sources.clone());
+        if !holds::expects_more(&mirror.holds, &holds) {
+            return theirs.settings_revision;
+        }
+        let update = pb::UpdateStream {
+            holds: Some(pb::SourceHolds { holds }),
+            ..pb::UpdateStream::default()
+        };
+        let streams = self.local.control.streams();
+        if let Err(error) = streams.amend(&mirror, update, Origin::default()).await {
+            tracing::debug!(%stream, %error, "cannot store the origin's holds; retrying");
+            return mirror.settings_revision;
+        }
+        theirs.settings_revision
+    }
+
     /// Stores the state that `cluster` has sent, if the stream is a mirror of that cluster.
     pub(super) async fn inherit(
         &self,

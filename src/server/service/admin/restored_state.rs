@@ -21,7 +21,8 @@ impl StreamHandler {
         stream: &StreamView,
         (original, sources): (&v1::Stream, &[v1::StreamSource]),
     ) -> Result<(), ServiceError> {
-        let holds = holds::awaiting(&[], [&original.copied_by[..], &original.awaited_copies].concat());
+        let expected = [&original.copied_by[..], &original.awaited_copies].concat();
+        let holds = holds::restored(&stream.holds, expected);
         if !holds.is_empty() {
             self.resolver
                 .require(Feature::SourceRetention, "restoring a queue that other streams copy")?;
