@@ -21,8 +21,9 @@ impl StreamTable {
     /// Marks the removed buckets that have the name of a new one, so that undeleting them raises their fencing tokens.
     pub(super) fn mark_replaced_buckets(&mut self, sink: &mut dyn ShardSink, new: &StreamSpec) {
         let Some(name) = hashed_name(new) else { return };
-        let removed = self.iter().filter(|stream| stream.removed_us.is_some());
-        let replaced = removed.filter(|stream| hashed_name(spec_of(stream)) == Some(name));
+        let removed = self.removed_namesakes(new).into_iter();
+        let replaced =
+            removed.filter(|stream| stream.removed_us.is_some() && hashed_name(spec_of(stream)) == Some(name));
         for mut stream in Vec::from_iter(replaced.map(|stream| pb::StreamRecord::clone(stream))) {
             stream.was_replaced = true;
             self.put(sink, stream);
@@ -42,11 +43,10 @@ impl pb::ClusterRecord {
     /// Returns whether a new stream is a bucket with the name of a removed or deleted one. After a rescue, any name may be
     /// that of a forgotten bucket.
     pub(super) fn had_bucket(&self, streams: &StreamTable, new: &StreamSpec) -> bool {
-        let has_name = |old: &StreamSpec| old.name == new.name && old.namespace == new.namespace;
         hashed_name(new).is_some_and(|name| {
             !self.skipped.is_empty()
                 || self.deleted_buckets.contains(&name)
-                || streams.iter().any(|stream| has_name(spec_of(stream)))
+                || !streams.removed_namesakes(new).is_empty()
         })
     }
 }

@@ -1,7 +1,7 @@
 //! The catalog's records of streams, and their indexes.
 
 use std::collections::BTreeSet;
-use std::collections::btree_map::{BTreeMap, Values};
+use std::collections::btree_map::{BTreeMap, Entry, Values};
 use std::sync::Arc;
 
 use prost::Message;
@@ -20,10 +20,16 @@ use crate::wire::v1::StreamSpec;
 pub(super) struct StreamTable {
     by_id: BTreeMap<StreamId, Arc<pb::StreamRecord>>,
     names: NameIndex,
+    /// The removed streams by namespace and name. Several can have the same name.
+    removed: BTreeMap<(String, String), BTreeSet<StreamId>>,
     moves: MoveIndex,
     /// The streams with shards that have not yet applied the stream's removal, its restore, or an update that dropped
     /// subjects. Other streams may be waiting to reuse the names or subjects of these streams.
     updating: BTreeSet<StreamId>,
+}
+
+fn name_of(spec: &StreamSpec) -> (String, String) {
+    (spec.namespace.clone(), spec.name.clone())
 }
 
 impl StreamTable {
@@ -61,13 +67,13 @@ impl StreamTable {
     fn insert(&mut self, id: StreamId, stream: &Arc<pb::StreamRecord>) {
         if let Some(old) = self.by_id.insert(id, stream.clone()) {
             self.moves.remove(&old);
-            if is_live(&old) {
-                self.names.remove(&old);
-            }
+            self.remove_name(id, &old);
         }
         self.moves.insert(stream);
         if is_live(stream) {
             self.names.insert(stream);
+        } else {
+            self.removed.entry(name_of(spec_of(stream))).or_default().insert(id);
         }
         if is_updating(stream) {
             self.updating.insert(id);
@@ -76,13 +82,21 @@ impl StreamTable {
         }
     }
 
-    /// Deletes the record of a stream that has no move in progress. The caller must release its shards.
-    pub fn delete(&mut self, sink: &mut dyn ShardSink, stream: &pb::StreamRecord) {
-        // The name of a removed stream may belong to another stream.
+    fn remove_name(&mut self, id: StreamId, stream: &pb::StreamRecord) {
         if is_live(stream) {
             self.names.remove(stream);
+        } else if let Entry::Occupied(mut namesakes) = self.removed.entry(name_of(spec_of(stream))) {
+            namesakes.get_mut().remove(&id);
+            if namesakes.get().is_empty() {
+                namesakes.remove();
+            }
         }
+    }
+
+    /// Deletes the record of a stream that has no move in progress. The caller must release its shards.
+    pub fn delete(&mut self, sink: &mut dyn ShardSink, stream: &pb::StreamRecord) {
         let id = id_of(stream);
+        self.remove_name(id, stream);
         self.by_id.remove(&id);
         self.updating.remove(&id);
         sink.drop_meta(MetaKind::Stream, &id.get().to_be_bytes());
@@ -95,6 +109,12 @@ impl StreamTable {
     /// Returns the stream with this name, unless it is removed.
     pub fn named(&self, namespace: &str, name: &str) -> Option<&Arc<pb::StreamRecord>> {
         self.get(self.names.get(namespace, name)?)
+    }
+
+    /// Returns the removed streams that have the name in `spec`, in ID order.
+    pub fn removed_namesakes(&self, spec: &StreamSpec) -> Vec<&Arc<pb::StreamRecord>> {
+        let ids = self.removed.get(&name_of(spec)).into_iter().flatten();
+        ids.filter_map(|id| self.get(*id)).collect()
     }
 
     /// Returns all streams in ID order.

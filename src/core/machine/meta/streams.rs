@@ -145,11 +145,8 @@ impl MetaMachine {
         if !spec.is_queue() || !Feature::SourceRetention.is_active(self.cluster.version()) {
             return own.to_vec();
         }
-        let removed = self.streams.iter().filter(|stream| !is_live(stream) && !stream.doomed);
-        let namesakes = removed.filter(|stream| {
-            let theirs = spec_of(stream);
-            theirs.is_queue() && theirs.namespace == spec.namespace && theirs.name == spec.name
-        });
+        let removed = self.streams.removed_namesakes(spec).into_iter();
+        let namesakes = removed.filter(|stream| !stream.doomed && spec_of(stream).is_queue());
         match namesakes.max_by_key(|stream| (stream.removed_us, stream.created_us)) {
             Some(last) => crate::wire::holds::inherited(own, &last.holds),
             None => own.to_vec(),
