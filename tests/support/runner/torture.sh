@@ -13,7 +13,8 @@ profile=${TORTURE_PROFILE:-release}
 cargo_test=(cargo test --profile "$profile" --locked --workspace)
 declare -A arguments=(
     [crashes]='--test node -- torture:: --test-threads=1'
-    [injection]='--test injection --'
+    # Without a test of the root package, Cargo would compile the dependencies again. The filter skips all tests of `node`.
+    [injection]='--test injection --test node -- --skip ::'
     [schedules]='--test cluster -- random_schedules --include-ignored'
     [combinations]='--test cluster -- every_pair_of_choices --include-ignored'
     [properties]='--lib --test machine --test storage --'
