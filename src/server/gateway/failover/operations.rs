@@ -101,6 +101,8 @@ impl Gateway {
                     Ok(()) if is_blocked && revision.is_none() => Outcome::Failed,
                     Ok(()) => Outcome::Done,
                     Err(AdminError::Refused(MetaRejection::RevisionMismatch { .. })) => Outcome::Failed,
+                    // The sibling has released the subjects in the catalog, but its shards have yet to apply that.
+                    Err(AdminError::Refused(MetaRejection::InFlight { .. })) if revision.is_none() => Outcome::Failed,
                     Err(AdminError::Refused(why)) => {
                         tracing::debug!(stream = %stream.spec.name, %why, "cannot apply the origin's settings");
                         Outcome::Refused(why.to_string())
