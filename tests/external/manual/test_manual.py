@@ -375,15 +375,16 @@ class Hosts:
             self.terminal.shell(self.localise(command, node), location)
 
 
-def test_deployed_regions_protect_streams_and_users(terminal: Terminal) -> None:
+def test_deployed_regions_protect_streams_and_users(terminal: Terminal, *, rotates_key: bool = True) -> None:
     hosts = Hosts(terminal, ("n1", "n4"))
     hosts.run("deploy", "Connect")
     us = "mainstem --context us"
     terminal.shell(f"until {us} --key-file checkout.key user whoami && {us} mirror status orders; do sleep 0.2; done")
     terminal.shell(f"until {us} sub orders --raw | grep Python; do sleep 0.2; done")
 
-    hosts.run("deploy", "Rotate the admin key")
-    terminal.shell(f"while {us} --key-file shop/admin.key user whoami; do sleep 0.2; done")
+    if rotates_key:
+        hosts.run("deploy", "Rotate the admin key")
+        terminal.shell(f"while {us} --key-file shop/admin.key user whoami; do sleep 0.2; done")
 
     hosts.lose_disk("n1")
     terminal.shell(f"{us} region failover --from eu --force --yes")

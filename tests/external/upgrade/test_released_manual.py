@@ -67,6 +67,9 @@ def check_out_manual(folder: Path) -> None:
     command = ["git", "archive", RELEASE, "README.md", "docs", *PYTHON_PAGES, *RUST_PAGES]
     archive = subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
     subprocess.run(["tar", "-x"], cwd=folder, check=True, input=archive)
+    # The shared test gives this file to every page.
+    (folder / "proto").mkdir()
+    shutil.copy(ROOT / "proto/service-config.json", folder / "proto")
     for difference in EXPECTED_DIFFERENCES:
         text = (folder / difference.page).read_text()
         assert text.count(difference.released) == 1, f"{difference} must match exactly once"
@@ -101,9 +104,13 @@ def test_examples_run(page: str, terminal: manual.Terminal) -> None:
 
 
 test_pipeline_tutorial = manual.test_pipeline_tutorial
-test_deployed_regions_protect_streams_and_users = manual.test_deployed_regions_protect_streams_and_users
 test_deployment_and_recovery = manual.test_deployment_and_recovery
 test_configuration_examples_are_valid = manual.test_configuration_examples_are_valid
+
+
+def test_deployed_regions_protect_streams_and_users(terminal: manual.Terminal) -> None:
+    # The released guide has no commands that rotate the key.
+    manual.test_deployed_regions_protect_streams_and_users(terminal, rotates_key=False)
 
 
 @pytest.mark.parametrize("page", manual.GUIDES)
