@@ -39,16 +39,19 @@ const ROLE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Whether a stream's origin is a mirror. Empty until the probe completes.
 type RoleProbe = Arc<OnceCell<bool>>;
 
-/// The latest probe of each stream, with its start time.
+/// The end of the current interval, and its probe for each stream.
 #[derive(Default)]
-pub(super) struct RoleProbes(Mutex<BTreeMap<StreamId, (Instant, RoleProbe)>>);
+pub(super) struct RoleProbes(Mutex<(Option<Instant>, BTreeMap<StreamId, RoleProbe>)>);
 
 impl RoleProbes {
     fn current(&self, stream: StreamId) -> RoleProbe {
-        let (now, mut probes) = (Instant::now(), self.0.lock());
-        probes.retain(|_, (started, _)| now < *started + ROLE_PROBE_INTERVAL);
-        let (_, probe) = probes.entry(stream).or_insert_with(|| (now, RoleProbe::default()));
-        Arc::clone(probe)
+        let now = Instant::now();
+        let (end, probes) = &mut *self.0.lock();
+        if end.is_none_or(|end| now >= end) {
+            *end = Some(now + ROLE_PROBE_INTERVAL);
+            probes.clear();
+        }
+        Arc::clone(probes.entry(stream).or_default())
     }
 }
 
