@@ -62,14 +62,6 @@ pub(super) fn hold_id(destination: StreamId, source: &v1::StreamSource) -> u64 {
     xxh3_64(format!("{destination} {} {} {}", source.stream, source.filter, source.subject).as_bytes())
 }
 
-/// Returns whether the acks of consumers delete a stream's messages.
-pub(super) fn deletes_on_ack(spec: &v1::StreamSpec) -> bool {
-    match spec.retention() {
-        v1::RetentionPolicy::Interest | v1::RetentionPolicy::WorkQueue => true,
-        v1::RetentionPolicy::Unspecified | v1::RetentionPolicy::Limits => false,
-    }
-}
-
 /// Returns the cluster to which this copy of a stream relays its holds.
 fn relay_target(stream: &StreamView) -> Option<&str> {
     if !is_shared(stream) {
@@ -187,7 +179,7 @@ impl Gateway {
     /// Returns the removed queues that can be undeleted.
     fn removed_queues(&self) -> Vec<Arc<StreamView>> {
         let mut streams = self.local.control.view().transitional_streams();
-        streams.retain(|stream| is_undeletable(stream) && deletes_on_ack(&stream.spec));
+        streams.retain(|stream| is_undeletable(stream) && stream.spec.is_queue());
         streams
     }
 
@@ -203,7 +195,7 @@ impl Gateway {
         };
         queues.retain(|stream| {
             let is_named = source.cluster == self.local.cluster_name || stream.copy.as_ref().is_some_and(is_copy);
-            is_named && deletes_on_ack(&stream.spec)
+            is_named && stream.spec.is_queue()
         });
         queues
     }
@@ -407,7 +399,7 @@ impl Gateway {
             return source.cluster.clone();
         }
         let local = view.stream(namespace, &source.stream);
-        let queue = local.as_ref().filter(|local| deletes_on_ack(&local.spec));
+        let queue = local.as_ref().filter(|local| local.spec.is_queue());
         let origin = queue.and_then(|queue| queue.lags_behind());
         origin.filter(|origin| !origin.is_empty()).unwrap_or(own).to_owned()
     }
@@ -466,7 +458,7 @@ impl Gateway {
                 clusters.insert(self.confirming_cluster(stream, source), is_required);
             }
         }
-        if deletes_on_ack(&stream.spec) {
+        if stream.spec.is_queue() {
             clusters.insert(self.local.cluster_name.clone(), is_required);
         }
         let mut placements = Vec::new();

@@ -41,7 +41,6 @@ use self::release::Copied;
 use self::selection::Selection;
 pub(crate) use self::store::advance_hold;
 use self::store::{Unstorable, positions, store};
-use super::holds::deletes_on_ack;
 use super::leadership::Leadership;
 use super::link::LinkSet;
 use super::local::LocalCluster;
@@ -431,7 +430,7 @@ impl Sources {
     /// Returns whether the source stream keeps its messages until the task reports them as copied.
     fn is_held(&self, task: &SourceTask) -> bool {
         Feature::SourceRetention.is_active(self.local.control.view().feature_level())
-            && deletes_on_ack(&task.progress.lock().source_spec)
+            && task.progress.lock().source_spec.is_queue()
     }
 
     /// Waits until the destination's standby has the stored messages. The positions include those of an earlier attempt whose
@@ -597,7 +596,7 @@ impl Sources {
             let missing =
                 (!progress.missing.is_empty() && progress.problem.is_empty()).then(|| progress.missing.values().sum());
             let spec = &progress.source_spec;
-            let may_be_queue = deletes_on_ack(spec) || spec.name.is_empty();
+            let may_be_queue = spec.is_queue() || spec.name.is_empty();
             let has_backlog = may_be_queue && !(is_retired && missing == Some(0));
             // This cluster may not know yet that a remote source has a successor.
             let has_remainder = (is_retired || !task.is_local) && (has_backlog || spec.allow_schedules);
