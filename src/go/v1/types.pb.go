@@ -814,7 +814,8 @@ type StreamSpec struct {
 	KeyPrefix string `protobuf:"bytes,44,opt,name=key_prefix,json=keyPrefix,proto3" json:"key_prefix,omitempty"`
 	// If set, the cluster keeps `replicas` at this number, or at the number of nodes that `placement` allows if that is
 	// lower. The server sets it to the cluster's `default_replicas` if a new stream has no `replicas`, and to 1 if one replica
-	// is requested. An update that requests another number of replicas clears it. Requires cluster version 7.
+	// is requested. An update that requests another number of replicas clears it. A node that holds a replica still counts
+	// after its zone or tags have changed. Requires cluster version 7.
 	TargetReplicas uint32 `protobuf:"varint,48,opt,name=target_replicas,json=targetReplicas,proto3" json:"target_replicas,omitempty"`
 }
 
